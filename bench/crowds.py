@@ -13,7 +13,7 @@ from cluster.machine.locks import AcquireLock
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.job_requirements import PARTS, Wants
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 from quorate.node import Node
 
 MANY = 100_000  # of each kind that is not so limited; each job has a tag of its own
@@ -47,7 +47,7 @@ def _dead(n: int) -> Command:
 def _wants(n: int) -> Wants:
     """A host that is away, or more memory than anybody has."""
     if n % 2:
-        return Wants((("memory", n * PARTS),))
+        return Wants((("memory", n * AMOUNT_SCALE),))
     return Wants(requires=(("host", name(n)),), prefers=(("zone", name(n)),))
 
 

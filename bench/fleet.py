@@ -27,14 +27,14 @@ from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.proposals.result_waiters import Waiters
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.workers.failure_detector import Detector
+from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.api.jobs.output_limits import Outputs
+from cluster.api.jobs.output_limits import OutputChecker
 from cluster.api.workers import frame_codec
 from cluster.api.workers.result_commits import ResultCommitter
 from cluster.consensus import ConsensusConfig, ProposalCallback, ProposalOutcome, Role
-from cluster.consensus.members.member_list import MemberList, first_members
+from cluster.consensus.members.member_list import MemberList, initial_members
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -100,7 +100,7 @@ class Log:
         return []
 
     def members(self) -> MemberList:
-        return first_members(("me",))
+        return initial_members(("me",))
 
     async def read_index(self, timeout_ms: int) -> int:
         return self.applied_index
@@ -208,7 +208,7 @@ class Fleet:
             self.raft, self.proposer, self.clock, LiveJobOutput(self.raft), GRACE_MS
         )  # fmt: skip
         self.dispatcher = Dispatcher(self.raft, self.proposer, self.registry, self.ready)
-        self.detector = Detector(self.raft, self.proposer, self.registry, self.clock, TTL_MS)
+        self.detector = FailureDetector(self.raft, self.proposer, self.registry, self.clock, TTL_MS)
         self.timekeeper = Timekeeper(self.raft, self.proposer, self.clock)
         self.duties = Supervisor([self.timekeeper, self.dispatcher, self.detector], print)
         self.workers: list[Worker] = []
@@ -266,7 +266,7 @@ class Fleet:
 
         async def one(worker: Worker) -> None:
             worker.id, _ = await self.registry.register(SPEC, worker.id, [], worker)
-            outputs = Outputs(self.raft, OUTPUT_BYTES_MAX)
+            outputs = OutputChecker(self.raft, OUTPUT_BYTES_MAX)
             worker.intake = ResultCommitter(self.registry, worker.id, outputs, worker.put, _refused)
 
         await asyncio.gather(*(one(worker) for worker in fresh))
@@ -276,7 +276,7 @@ class Fleet:
         """Registered workers have found this leader and tell what they run."""
 
         async def one(worker: Worker) -> None:
-            held = list(self.registry.held(worker.id).items())
+            held = list(self.registry.held_attempts(worker.id).items())
             await self.registry.register(SPEC, worker.id, held, worker)
             self.registry.grant(worker.id, SLOTS - len(held))
 

@@ -51,7 +51,7 @@ async def keys(size: int) -> Costs:
         with timed(costs, "assign", replay.BATCH):
             leader.registry.grant(leader.worker_id, replay.BATCH)
             await leader.sink.wait_for(turn * replay.BATCH)
-        ids = [*leader.registry.held(leader.worker_id)]
+        ids = [*leader.registry.held_attempts(leader.worker_id)]
         with timed(costs, "complete", replay.BATCH):
             await leader.registry.complete(leader.worker_id, ids, [1] * len(ids), None, None)
         with timed(costs, "submit", replay.BATCH):

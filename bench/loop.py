@@ -35,7 +35,7 @@ from bench.extremes import Ask, asks, preparation
 from bench.hosts import Hosts
 from bench.paths import odd_queries, path_of
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
-from cluster.api.http.request_body_decoding import most_items
+from cluster.api.http.request_body_decoding import max_items_by_field
 from cluster.api.route_table import TABLE
 from cluster.main import GC_THRESHOLDS
 from quorate.node import Node, Settings
@@ -165,7 +165,9 @@ class Survey:
                     continue
                 if is_odd and endpoint.body is not None:
                     odd_size = size if endpoint.large else min(size, BODY_BYTES_MAX)
-                    await self._row(row, asks(row, size, odd_size, most_items(endpoint.body)))
+                    await self._row(
+                        row, asks(row, size, odd_size, max_items_by_field(endpoint.body))
+                    )
                 else:
                     await self._row(row, asks(row, size))
                 for what, query in odd_queries(endpoint.query) if is_odd else ():

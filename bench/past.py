@@ -20,7 +20,7 @@ from msgspec import msgpack
 from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks import chunk_codec, inverted_index, search_skip_hashes
 from cluster.history.chunks.chunk_codec import Chunk, Values
-from cluster.history.chunks.inserts import Inserts
+from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.job_rows_to_records import spec_bytes
 from cluster.history.schema import transaction
 from cluster.history.sqlite_store import Store
@@ -64,10 +64,10 @@ def append(store: Store, chunks: Iterator[bytes]) -> None:
     """Each of one band."""
     while some := [*islice(chunks, 64)]:
         with transaction(store.db):
-            inserts = Inserts(store.db)
+            inserts = ChunkInserter(store.db)
             for encoded in some:
                 form, blob = chunk_codec.compressed(encoded)
-                inserts.chunk(Chunk.decode(form, blob), form, blob)
+                inserts.insert_encoded(Chunk.decode(form, blob), form, blob)
             inserts.done(1, 1)
 
 
@@ -102,9 +102,9 @@ def later(encoded: bytes, jobs: int, later_ms: int) -> bytes:
 
 
 def _post(db: sqlite3.Connection) -> None:
-    while found := inverted_index.unposted(db):
+    while found := inverted_index.pending_postings(db):
         with transaction(db):
-            inverted_index.post(db, *found)
+            inverted_index.write_postings(db, *found)
 
 
 def sum_up(path: Path) -> None:

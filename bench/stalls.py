@@ -21,7 +21,7 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
 from cluster.consensus import ConsensusConfig
 from cluster.consensus.log.file_system_interface import FILES, BufferedWriter
-from cluster.consensus.members.member_list import first_members
+from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.snapshots.file import write_content
 from cluster.consensus.snapshots.forked_child import ForkedChild
 from cluster.consensus.snapshots.store import SnapshotStore
@@ -96,7 +96,7 @@ async def take(raft: RaftState, store: SnapshotStore) -> Gap:
                 cluster=CLUSTER,
                 index=7,
                 term=1,
-                members=first_members(("a:1",)),
+                members=initial_members(("a:1",)),
                 chunks=raft.snapshot(),
                 keep_going=is_wanted,
             )

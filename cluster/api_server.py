@@ -13,11 +13,11 @@ from aiohttp import web
 from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import GUARD
 from cluster.api.access.bootstrap_admin_key import (
-    NAME,
-    RECOVERY,
-    ask_for_keys,
+    FIRST_KEY_SETTING,
+    RECOVERY_KEY_SETTING,
+    add_recovery_key,
+    enable_access_control,
     read_first_key,
-    recover,
 )
 from cluster.api.access.no_auth_warning import log_notice
 from cluster.api.access.quota_enforcement import SUBMISSIONS
@@ -44,15 +44,15 @@ class ApiServers:
         self._acceptor: Acceptor | None = None
         self._tls: ServerCertificate | None = None
         self._refresh_timer: asyncio.TimerHandle | None = None
-        self._notice: asyncio.Task[None] | None = None
+        self._key_setup_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Open the API port. Raises NodeStartError."""
         settings = self._settings
         host, port = parse_address(settings.http, "http")
         self._tls = ServerCertificate.of(settings)
-        first_key = _key_in(settings.access_key_file, NAME)
-        recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY)
+        first_key = _key_in(settings.access_key_file, FIRST_KEY_SETTING)
+        recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY_KEY_SETTING)
         app = build_app(self._services)
         app[GUARD].unapplied.first_key = first_key
         app[GUARD].unapplied.recovery_key = recovery_key
@@ -63,17 +63,19 @@ class ApiServers:
         try:
             await self._acceptor.open(host, port, self._tls)
             self._refresh_certificate()
-            self._notice = asyncio.create_task(self._set_up_access_keys(first_key, recovery_key))
+            self._key_setup_task = asyncio.create_task(
+                self._set_up_access_keys(first_key, recovery_key)
+            )
         except OSError as error:
             raise NodeStartError(
                 f"cannot listen on http {settings.http}: {explain_bind_error(error, 'http')}"
             ) from error
 
-    async def _set_up_access_keys(self, first: Key | None, recovery_key: Key | None) -> None:
-        if first is not None:
-            await ask_for_keys(self._services, first)
+    async def _set_up_access_keys(self, first_key: Key | None, recovery_key: Key | None) -> None:
+        if first_key is not None:
+            await enable_access_control(self._services, first_key)
         if recovery_key is not None:
-            await recover(self._services, recovery_key)
+            await add_recovery_key(self._services, recovery_key)
             assert self._runner is not None
             self._runner.app[GUARD].unapplied.recovery_key = None  # It can be revoked from now on.
         await log_notice(self._services)
@@ -84,8 +86,8 @@ class ApiServers:
         leadership transfer. With `at_once`, the requests are interrupted instead."""
         if self._refresh_timer is not None:
             self._refresh_timer.cancel()
-        if self._notice is not None:
-            self._notice.cancel()
+        if self._key_setup_task is not None:
+            self._key_setup_task.cancel()
         if self._runner is None:
             return
         if self._acceptor is not None:

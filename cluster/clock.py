@@ -52,13 +52,13 @@ class SystemClock:
         return time.monotonic_ns() // 1_000_000
 
 
-_ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_ELAPSED_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def elapsed_ms() -> int:
     """Return the milliseconds since boot, including suspension where the platform supports that.
     Otherwise, waking from suspension would look like a jump of the wall clock."""
-    return time.clock_gettime_ns(_ELAPSED) // 1_000_000
+    return time.clock_gettime_ns(_ELAPSED_CLOCK_ID) // 1_000_000
 
 
 class ManualClock:
@@ -117,9 +117,9 @@ def host_id() -> str:
 #    After a larger jump it is rejected, and time advances with elapsed time until the wall clock
 #    returns. A single-node cluster follows the wall clock once it has run steadily.
 
-CHANGES_KEPT = 64
+CHANGES_MAX = 64
 
-WAIT_MS = 300_000  # After a jump, a clock counts as steady once it has run this long.
+STEADY_AFTER_MS = 300_000  # After a jump, a clock counts as steady once it has run this long.
 EARLIER_BASES_MAX = 16  # How many earlier bases of the wall clock are remembered.
 
 Kind = Literal["refused", "outvoted", "returned", "majority", "steady", "operator"]
@@ -151,23 +151,24 @@ class Change:
 class Votes:
     """The latest readings of the other voters' clocks.
 
-    `others_ms` holds their bases (wall time minus elapsed time), `voters` is the total number of
-    voters, and `own_votes` says whether this node is one. All readings were requested at elapsed
-    time `since_ms` or later. `trust` is parallel to `others_ms`; empty means that all are steady.
+    `peer_bases_ms` holds their bases (wall time minus elapsed time), `voters` is the total number
+    of voters, and `is_voter` says whether this node is one. All readings were requested at elapsed
+    time `since_ms` or later. `trust` is parallel to `peer_bases_ms`; empty means that all are
+    steady.
     """
 
-    others_ms: tuple[int, ...] = ()
+    peer_bases_ms: tuple[int, ...] = ()
     voters: int = 1
-    own_votes: bool = True
+    is_voter: bool = True
     since_ms: int = 0
     trust: tuple[Trust, ...] = ()
 
     def trust_near(self, base_ms: int, bound_ms: int) -> Trust:
         """Return the highest trust among the other clocks that agree with `base_ms`."""
-        trust = self.trust or (Trust.STEADY,) * len(self.others_ms)
+        trust = self.trust or (Trust.STEADY,) * len(self.peer_bases_ms)
         near = [
             each
-            for other_ms, each in zip(self.others_ms, trust, strict=True)
+            for other_ms, each in zip(self.peer_bases_ms, trust, strict=True)
             if abs(other_ms - base_ms) <= bound_ms
         ]
         return max(near, default=Trust.JUMPED)
@@ -190,22 +191,24 @@ class WallTime:
         self._earlier_bases: deque[tuple[int, int]] = deque(maxlen=EARLIER_BASES_MAX)
 
     def observe(self, base_ms: int, elapsed_ms: int) -> None:
-        before_ms, self._base_ms = self._base_ms, base_ms
-        if before_ms is None:
+        previous_base_ms, self._base_ms = self._base_ms, base_ms
+        if previous_base_ms is None:
             self._since_ms = elapsed_ms
-        elif abs(base_ms - before_ms) > self._bound_ms:
-            self._earlier_bases.append((before_ms, elapsed_ms - self._since_ms))
-            self._since_ms = elapsed_ms - self._known_ms(base_ms)
+        elif abs(base_ms - previous_base_ms) > self._bound_ms:
+            self._earlier_bases.append((previous_base_ms, elapsed_ms - self._since_ms))
+            self._since_ms = elapsed_ms - self._time_at_base_ms(base_ms)
             self._has_jumped = True
 
-    def _known_ms(self, base_ms: int) -> int:
+    def _time_at_base_ms(self, base_ms: int) -> int:
         """Return how long the wall clock ran earlier at this offset from elapsed time. The stored
         durations are cumulative.
         """
-        stays = (
-            ms for known_ms, ms in self._earlier_bases if abs(known_ms - base_ms) <= self._bound_ms
+        durations_ms = (
+            ms
+            for earlier_base_ms, ms in self._earlier_bases
+            if abs(earlier_base_ms - base_ms) <= self._bound_ms
         )
-        return max(stays, default=0)
+        return max(durations_ms, default=0)
 
     def trust(self, elapsed_ms: int) -> Trust:
         if elapsed_ms - self._since_ms >= self._wait_ms:
@@ -213,22 +216,24 @@ class WallTime:
         return Trust.JUMPED if self._has_jumped else Trust.NEW
 
 
-def agreement(own_ms: int, votes: Votes, bound_ms: int) -> int | None:
+def agreement(own_base_ms: int, votes: Votes, bound_ms: int) -> int | None:
     """Return the clock base (wall time minus elapsed time) that more than half of the voters agree
     on, or None.
 
     The result is None without a reading from another member, because a clock cannot confirm
     itself.
     """
-    bases = sorted([*votes.others_ms, own_ms] if votes.own_votes else votes.others_ms)
-    best: list[int] = []
+    bases = sorted([*votes.peer_bases_ms, own_base_ms] if votes.is_voter else votes.peer_bases_ms)
+    largest_group: list[int] = []
     for first, base in enumerate(bases):
         group = [other for other in bases[first:] if other - base <= bound_ms]
-        if len(group) > len(best) or (len(group) == len(best) and own_ms in group):
-            best = group
-    if not votes.others_ms or 2 * len(best) <= votes.voters:
+        if len(group) > len(largest_group) or (
+            len(group) == len(largest_group) and own_base_ms in group
+        ):
+            largest_group = group
+    if not votes.peer_bases_ms or 2 * len(largest_group) <= votes.voters:
         return None
-    return best[(len(best) - 1) // 2]
+    return largest_group[(len(largest_group) - 1) // 2]
 
 
 class Guard:
@@ -236,54 +241,54 @@ class Guard:
     clock reading, and `compare_with_peers` when readings from other members arrive.
     """
 
-    def __init__(self, bound_ms: int, wait_ms: int = WAIT_MS) -> None:
+    def __init__(self, bound_ms: int, wait_ms: int = STEADY_AFTER_MS) -> None:
         self.bound_ms = bound_ms
         self.wall = WallTime(bound_ms, wait_ms)
         self.is_refusing = False
         self.refused_at_ms = 0  # The elapsed time at which the current rejection began.
-        self.is_vouched = False  # Whether a majority has agreed at least once.
+        self.has_majority_agreed = False  # Whether a majority has agreed at least once.
         self.is_accepted = False  # Whether an operator has overruled the majority.
-        self.changes: deque[Change] = deque(maxlen=CHANGES_KEPT)
+        self.changes: deque[Change] = deque(maxlen=CHANGES_MAX)
         self._base_ms: int | None = None
 
     def read(self, wall_ms: int, elapsed_ms: int) -> int:
         """Return the time that the node should use, given these readings."""
-        own_ms = wall_ms - elapsed_ms
-        self.wall.observe(own_ms, elapsed_ms)
-        base_ms = own_ms if self._base_ms is None else self._base_ms
-        off_ms = own_ms - base_ms
-        if abs(off_ms) <= self.bound_ms:
-            self._base_ms = own_ms
+        own_base_ms = wall_ms - elapsed_ms
+        self.wall.observe(own_base_ms, elapsed_ms)
+        base_ms = own_base_ms if self._base_ms is None else self._base_ms
+        offset_ms = own_base_ms - base_ms
+        if abs(offset_ms) <= self.bound_ms:
+            self._base_ms = own_base_ms
             if self.is_refusing:
-                self._end_rejection("returned", off_ms, off_ms)
+                self._end_rejection("returned", offset_ms, offset_ms)
             return wall_ms
         if not self.is_refusing:
             self.is_refusing, self.refused_at_ms = True, elapsed_ms
-            self.changes.append(Change("refused", off_ms, 0))
+            self.changes.append(Change("refused", offset_ms, 0))
         return base_ms + elapsed_ms
 
     def compare_with_peers(self, wall_ms: int, elapsed_ms: int, votes: Votes) -> None:
         """Compare with the other voters' clocks, and adopt or reject the wall clock."""
         now_ms = self.read(wall_ms, elapsed_ms)
-        shared_ms = agreement(wall_ms - elapsed_ms, votes, self.bound_ms)
+        agreed_base_ms = agreement(wall_ms - elapsed_ms, votes, self.bound_ms)
         own_trust = self.wall.trust(elapsed_ms)
-        if shared_ms is None:
+        if agreed_base_ms is None:
             if self.is_refusing and votes.voters == 1 and own_trust is Trust.STEADY:
-                self._follow("steady", wall_ms, elapsed_ms, now_ms)
+                self._adopt_wall_clock("steady", wall_ms, elapsed_ms, now_ms)
             return
-        self.is_vouched = True
-        trust = votes.trust_near(shared_ms, self.bound_ms)
+        self.has_majority_agreed = True
+        trust = votes.trust_near(agreed_base_ms, self.bound_ms)
         may_move = trust is Trust.STEADY or trust is own_trust is Trust.NEW
-        shared_now_ms = shared_ms + elapsed_ms
-        if abs(wall_ms - shared_now_ms) <= self.bound_ms:
+        majority_now_ms = agreed_base_ms + elapsed_ms
+        if abs(wall_ms - majority_now_ms) <= self.bound_ms:
             self.is_accepted = False
             if self.is_refusing and may_move and votes.since_ms >= self.refused_at_ms:
-                self._follow("majority", wall_ms, elapsed_ms, now_ms)
-        elif may_move and not self.is_accepted and abs(now_ms - shared_now_ms) > self.bound_ms:
-            self._base_ms = shared_ms
+                self._adopt_wall_clock("majority", wall_ms, elapsed_ms, now_ms)
+        elif may_move and not self.is_accepted and abs(now_ms - majority_now_ms) > self.bound_ms:
+            self._base_ms = agreed_base_ms
             self.is_refusing, self.refused_at_ms = True, elapsed_ms
-            moved_ms = shared_now_ms - now_ms
-            self.changes.append(Change("outvoted", wall_ms - shared_now_ms, moved_ms))
+            moved_ms = majority_now_ms - now_ms
+            self.changes.append(Change("outvoted", wall_ms - majority_now_ms, moved_ms))
 
     def accept(self, wall_ms: int, elapsed_ms: int) -> bool:
         """Adopt the wall clock on an operator's order. Return False if it was not being
@@ -292,10 +297,10 @@ class Guard:
         if not self.is_refusing:
             return False
         self.is_accepted = True
-        self._follow("operator", wall_ms, elapsed_ms, now_ms)
+        self._adopt_wall_clock("operator", wall_ms, elapsed_ms, now_ms)
         return True
 
-    def _follow(self, kind: Kind, wall_ms: int, elapsed_ms: int, now_ms: int) -> None:
+    def _adopt_wall_clock(self, kind: Kind, wall_ms: int, elapsed_ms: int, now_ms: int) -> None:
         self._base_ms = wall_ms - elapsed_ms
         self._end_rejection(kind, wall_ms - now_ms, wall_ms - now_ms)
 
@@ -339,7 +344,7 @@ class GuardedClock:
         clock: Clock,
         bound_ms: int,
         elapsed_ms: Callable[[], int] | None = None,
-        wait_ms: int = WAIT_MS,
+        wait_ms: int = STEADY_AFTER_MS,
     ) -> None:
         self._clock = clock
         self._elapsed_ms = elapsed_ms or clock.monotonic_ms

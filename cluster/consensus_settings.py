@@ -11,12 +11,14 @@ from typing import Any
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
 from cluster.consensus.members.regions_and_generations import generation_of
 from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
-from cluster.machine.feature_level_support import Support
+from cluster.machine.feature_level_support import LevelSupport
 from cluster.settings import Settings
 from cluster.vitals import memory
 from quorate.wire.installed_package_version import release_of
 
-LOG_PART = 8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
+LOG_MEMORY_DIVISOR = (
+    8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
+)
 
 
 @cache
@@ -73,9 +75,9 @@ def _region_meta(settings: Settings) -> dict[str, str]:
 
 
 def consensus_config(
-    settings: Settings, support: Support, on_fatal: Callable[[str], None]
+    settings: Settings, support: LevelSupport, on_fatal: Callable[[str], None]
 ) -> ConsensusConfig:
-    log_max = memory.bound_of(settings.memory_limit_mb).limit // LOG_PART or sys.maxsize
+    log_max = memory.bound_of(settings.memory_limit_mb).limit // LOG_MEMORY_DIVISOR or sys.maxsize
     return ConsensusConfig(
         node_id=settings.advertise,
         listen=settings.listen,

@@ -19,7 +19,7 @@ from quorate.wire.parsing.text_encodings import decode_secret
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-KEY_BYTES, MARK_BYTES, NONCE_BYTES = 32, 4, 12
+KEY_BYTES, FINGERPRINT_BYTES, NONCE_BYTES = 32, 4, 12
 
 
 class CannotEncrypt(Exception):
@@ -32,7 +32,7 @@ class Encryption:
     fingerprint, a nonce and the ciphertext."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
-        self._keys = {hashlib.sha256(key).digest()[:MARK_BYTES]: key for key in keys}
+        self._keys = {hashlib.sha256(key).digest()[:FINGERPRINT_BYTES]: key for key in keys}
 
     @classmethod
     def of(cls, settings: Settings) -> Self:
@@ -43,35 +43,41 @@ class Encryption:
     def is_on(self) -> bool:
         return bool(self._keys)
 
-    def seal(self, plain: bytes, place: str) -> bytes:
-        """Encrypt `plain` with the first key. `place` is authenticated data that names what is
-        encrypted; decryption needs the same `place`. Raises CannotEncrypt."""
+    def seal(self, plaintext: bytes, associated_data: str) -> bytes:
+        """Encrypt `plaintext` with the first key. `associated_data` is authenticated data that
+        names what is encrypted; decryption needs the same `associated_data`. Raises
+        CannotEncrypt."""
         if not self._keys:
             raise CannotEncrypt(
                 "the leader has no encryption key: generate one with `openssl rand -hex "
                 "32` and set it as encryption_key_file on all nodes"
             )
-        mark, key = next(iter(self._keys.items()))
+        fingerprint, key = next(iter(self._keys.items()))
         nonce = secrets.token_bytes(NONCE_BYTES)
-        return mark + nonce + _cipher(key).encrypt(nonce, plain, place.encode())
+        return (
+            fingerprint + nonce + _cipher(key).encrypt(nonce, plaintext, associated_data.encode())
+        )
 
     def is_newest(self, box: bytes) -> bool:
         """Return whether `box` was encrypted with the current (first) key."""
-        return box[:MARK_BYTES] == next(iter(self._keys), None)
+        return box[:FINGERPRINT_BYTES] == next(iter(self._keys), None)
 
     def has_key_for(self, box: bytes) -> bool:
-        return box[:MARK_BYTES] in self._keys
+        return box[:FINGERPRINT_BYTES] in self._keys
 
-    def open(self, box: bytes, place: str) -> bytes:
+    def open(self, box: bytes, associated_data: str) -> bytes:
         """Decrypt `box`. Raises CannotEncrypt if this node lacks its key."""
-        key = self._keys.get(box[:MARK_BYTES])
+        key = self._keys.get(box[:FINGERPRINT_BYTES])
         if key is None:
             raise CannotEncrypt(
                 "the leader lacks the encryption key that this value was stored with: "
                 "add that key to encryption_key_file, below the newer key"
             )
-        nonce, sealed = box[MARK_BYTES:][:NONCE_BYTES], box[MARK_BYTES + NONCE_BYTES :]
-        return _cipher(key).decrypt(nonce, sealed, place.encode())
+        nonce, ciphertext = (
+            box[FINGERPRINT_BYTES:][:NONCE_BYTES],
+            box[FINGERPRINT_BYTES + NONCE_BYTES :],
+        )
+        return _cipher(key).decrypt(nonce, ciphertext, associated_data.encode())
 
 
 class TenantKeys:
@@ -84,7 +90,7 @@ class TenantKeys:
     def __init__(self, text: str | None = None, file: Path | None = None) -> None:
         self._text = text or ""
         self._file = file
-        self._read_ns = 0
+        self._mtime_ns = 0
 
     @classmethod
     def of(cls, settings: Settings) -> Self:
@@ -94,9 +100,9 @@ class TenantKeys:
         """Return the tenant's `Encryption`, which has no keys if none is configured."""
         self._reload_if_changed()
         prefix = f"{tenant}="
-        found = [word for word in self._text.split() if word.startswith(prefix)]
+        entries = [word for word in self._text.split() if word.startswith(prefix)]
         try:
-            return Encryption([bytes.fromhex(word.removeprefix(prefix)) for word in found])
+            return Encryption([bytes.fromhex(word.removeprefix(prefix)) for word in entries])
         except ValueError:
             return Encryption(())
 
@@ -107,7 +113,7 @@ class TenantKeys:
         found = set()
         for tenant, _, key in (word.rpartition("=") for word in self._text.split()):
             with contextlib.suppress(ValueError):
-                found.add((tenant, hashlib.sha256(bytes.fromhex(key)).digest()[:MARK_BYTES]))
+                found.add((tenant, hashlib.sha256(bytes.fromhex(key)).digest()[:FINGERPRINT_BYTES]))
         return found
 
     def _reload_if_changed(self) -> None:
@@ -115,8 +121,8 @@ class TenantKeys:
             return
         try:
             changed_ns = self._file.stat().st_mtime_ns
-            if changed_ns != self._read_ns:
-                self._text, self._read_ns = decode_secret(self._file.read_bytes()), changed_ns
+            if changed_ns != self._mtime_ns:
+                self._text, self._mtime_ns = decode_secret(self._file.read_bytes()), changed_ns
         except (OSError, ValueError):
             return  # Keep using the keys that were read last.
 

@@ -14,7 +14,7 @@ import msgspec
 
 from cluster.consensus.log.data_folder_lock_and_checks import JOURNAL_FOLDER
 from cluster.consensus.log.file_system_interface import FILES, write_file
-from cluster.machine.feature_level_support import Support, refusal
+from cluster.machine.feature_level_support import LevelSupport, refusal
 
 FILE = "feature-level.json"
 ADVICE = "move it away and start the node again, because the log also records the feature level"
@@ -46,24 +46,24 @@ class LevelFile:
         self._folder = folder
         self._path = folder / FILE
         self._highest = highest
-        self._note = _Note()
+        self._contents = _Note()
 
     def read(self, *, joins: bool) -> None:
         """Read and validate the file. Call this before opening anything else in the folder. Raises
         LevelError."""
         try:
-            self._note = msgspec.json.decode(self._path.read_bytes(), type=_Note)
+            self._contents = msgspec.json.decode(self._path.read_bytes(), type=_Note)
         except FileNotFoundError:
             is_new = not joins and not (self._folder / JOURNAL_FOLDER).exists()
-            self._note.born = self._highest if is_new else 0
+            self._contents.born = self._highest if is_new else 0
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise LevelError(
                 f"The feature-level file {self._path} cannot be read ({error}): {ADVICE}"
             ) from error
-        check = self._note.check
-        if check is not None and check != self._note.sum():
+        check = self._contents.check
+        if check is not None and check != self._contents.sum():
             raise LevelError(f"The feature-level file {self._path} has a wrong checksum: {ADVICE}")
-        if too_new := refusal(self._note.level, self._highest):
+        if too_new := refusal(self._contents.level, self._highest):
             hint = ""
             if check is None:
                 hint = (
@@ -72,20 +72,20 @@ class LevelFile:
                 )
             raise LevelError(f"cannot start on {self._folder}: {too_new}{hint}")
 
-    def support(self, held: int) -> Support:
-        return Support(self._highest, held=held, born=self._note.born)
+    def support(self, held: int) -> LevelSupport:
+        return LevelSupport(self._highest, held=held, born=self._contents.born)
 
-    def reached(self, level: int) -> None:
-        if level > self._note.level:
-            self._note.level = level
+    def record_level(self, level: int) -> None:
+        if level > self._contents.level:
+            self._contents.level = level
             self.write()
 
     def write(self) -> None:
         """Write the file durably. A failure is only logged, because the log also records the
         level."""
         try:
-            self._note.check = self._note.sum()
-            write_file(FILES, self._path, msgspec.json.encode(self._note) + b"\n")
+            self._contents.check = self._contents.sum()
+            write_file(FILES, self._path, msgspec.json.encode(self._contents) + b"\n")
         except OSError as error:
             log.warning(
                 "The feature-level file %s cannot be written: %s", self._path, error.strerror

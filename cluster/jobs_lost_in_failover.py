@@ -40,13 +40,13 @@ from cluster.consensus.members.member_list import config_of
 from cluster.consensus.members.regions_and_generations import (
     NO_LAYOUT,
     Founding,
+    competing_failovers,
     generation_of,
-    rivals_in,
 )
 from cluster.consensus.replication.applier import COMMAND
 from cluster.consensus.snapshots.file import read_members
 from cluster.encryption_at_rest import TenantKeys
-from cluster.insight.replay.recorded_log import open_record
+from cluster.insight.replay.recorded_log import open_recorded_log
 from cluster.machine import views
 from cluster.machine.apply import apply
 from cluster.machine.audit.trail import Signed
@@ -64,15 +64,30 @@ from quorate.wire.workflows import OVER
 
 ON_CONFLICT = ("return", "return", "replace", "after", "in_order", "in_strict_order")
 # Commands that only record the progress of jobs and workers. The new primary repeats that work.
-ROUTINE = re.compile(
+ROUTINE_COMMANDS = re.compile(
     r"Assign|Complete|Fail|Advance|Postpone|Save|Measure|Expire|Fire|Replan|Renew|Correct|Key|Note"
     r"|ReleaseJobs|SetReleases|BeginGeneration|.*Worker$"
 )
-PARENT = re.compile(r"(\d+)\D")  # The key of a child job starts with its parent's id.
+PARENT_JOB_KEY = re.compile(r"(\d+)\D")  # The key of a child job starts with its parent's id.
 # So does the key of a workflow that a job starts, or it is `job <id>`. A tenant may precede it.
-STARTER = re.compile(r"(?:[^.]+\.)??(?:(\d+)\D|job (\d+)$)")
-COPIED = ("name", "queue", "priority", "max_retries", "retry", "timeout_seconds", "tags", "keys")
-COPIED_TOO = ("expires_at", "total_timeout_seconds", "description", "metadata", "unique_key")
+WORKFLOW_PARENT_KEY = re.compile(r"(?:[^.]+\.)??(?:(\d+)\D|job (\d+)$)")
+COPIED_FIELDS = (
+    "name",
+    "queue",
+    "priority",
+    "max_retries",
+    "retry",
+    "timeout_seconds",
+    "tags",
+    "keys",
+)
+MORE_COPIED_FIELDS = (
+    "expires_at",
+    "total_timeout_seconds",
+    "description",
+    "metadata",
+    "unique_key",
+)
 
 
 class LostJob(msgspec.Struct):
@@ -119,9 +134,11 @@ class Losses:
         self.requests: dict[int, dict[str, Any]] = {}
         self.workflows: dict[int, LostWorkflow] = {}
         self.workflow_requests: dict[int, dict[str, Any]] = {}
-        self._running: dict[int, Workflow] = {}  # the lost workflows that may still create jobs
+        self._running_workflows: dict[
+            int, Workflow
+        ] = {}  # the lost workflows that may still create jobs
         self._times: dict[int, tuple[int, int]] = {}  # each request's run_at and expires_at, in ms
-        self._started: set[int] = set()
+        self._started_job_ids: set[int] = set()
         self._parents: dict[int, LostJob] = {}  # the lost job that submitted a job or a workflow
         self.other_changes: Counter[str] = Counter()
         self.entries = self.first_ms = 0
@@ -147,31 +164,38 @@ class Losses:
                     self.other_changes["ReplaceJob"] += 1
         elif isinstance(result, Submitted) and isinstance(command, SubmitWorkflow):
             for workflow_id in ids_of(result):
-                flow = self._state.tables.workflows.by_id.get(workflow_id)
-                if flow is not None and workflow_id >= first_id:
-                    self._note_workflow(flow, command)
-        elif not isinstance(result, Rejected) and not ROUTINE.match(type(command).__name__):
+                workflow = self._state.tables.workflows.by_id.get(workflow_id)
+                if workflow is not None and workflow_id >= first_id:
+                    self._note_workflow(workflow, command)
+        elif not isinstance(result, Rejected) and not ROUTINE_COMMANDS.match(
+            type(command).__name__
+        ):
             self.other_changes[type(command).__name__] += 1
 
-    def _note_workflow(self, flow: Workflow, command: SubmitWorkflow) -> None:
+    def _note_workflow(self, workflow: Workflow, command: SubmitWorkflow) -> None:
         action = "manual"
         if (request := request_of(command, self._data_keys.decrypt)) is not None:
             action = "exported"
-            request.setdefault("key", f"lost-{self._generation}-{flow.id}")
-            self.workflow_requests[flow.id] = request
-        if starter := STARTER.match(flow.key):
-            self._note_parent(flow.id, int(starter[1] or starter[2]))
-        self._running[flow.id] = flow
-        self.workflows[flow.id] = LostWorkflow(
-            str(flow.id), flow.name, flow.key or None, "running", time_text(flow.created_ms), action
+            request.setdefault("key", f"lost-{self._generation}-{workflow.id}")
+            self.workflow_requests[workflow.id] = request
+        if starter := WORKFLOW_PARENT_KEY.match(workflow.key):
+            self._note_parent(workflow.id, int(starter[1] or starter[2]))
+        self._running_workflows[workflow.id] = workflow
+        self.workflows[workflow.id] = LostWorkflow(
+            str(workflow.id),
+            workflow.name,
+            workflow.key or None,
+            "running",
+            time_text(workflow.created_ms),
+            action,
         )
 
     def _attribute_jobs_to_lost_workflows(self, first_id: int) -> None:
         """List the jobs that a lost workflow created in this entry under that workflow, with the
         action `lost_workflow`. If the workflow has ended, record its status."""
-        for flow in list(self._running.values()):
-            lost = self.workflows[flow.id]
-            for step in flow.steps if self._state.next_job_id > first_id else ():
+        for workflow in list(self._running_workflows.values()):
+            lost = self.workflows[workflow.id]
+            for step in workflow.steps if self._state.next_job_id > first_id else ():
                 ids = [step.job_id, step.undo_id]
                 for first, (count, _) in (*step.runs.items(), *step.undo_runs.items()):
                     ids += range(max(first, first_id), first + count)
@@ -179,8 +203,8 @@ class Losses:
                     if job.action == "recreated":
                         job.action = "lost_workflow"
                         lost.job_ids.append(job.job_id)
-            if flow.state != lifecycle.RUNNING:
-                lost.status = lifecycle.STATUS[self._running.pop(flow.id).state]
+            if workflow.state != lifecycle.RUNNING:
+                lost.status = lifecycle.STATUS[self._running_workflows.pop(workflow.id).state]
 
     def _note_submitted(self, job_id: int, group: JobGroup, payload: bytes) -> None:
         view = views.job(self._state, job_id) or views.JobView(
@@ -191,7 +215,7 @@ class Losses:
             self._data_keys.decrypt(msgspec.json.encode(job_answer(view))),
             type=dict[str, msgspec.Raw],
         )
-        parent = PARENT.match(msgspec.json.decode(fields["unique_key"]) or "")
+        parent = PARENT_JOB_KEY.match(msgspec.json.decode(fields["unique_key"]) or "")
         links = (getattr(group, name, None) for name in ("depends_on", "on_success", "on_failure"))
         if parent is not None:
             self._note_parent(job_id, int(parent[1]))
@@ -206,9 +230,9 @@ class Losses:
     ) -> dict[str, Any]:
         """Return the request that submits this job again. It always has a unique key, so that
         sending it twice creates one job."""
-        given = {name: fields[name] for name in (*COPIED, *COPIED_TOO)}
+        copied = {name: fields[name] for name in (*COPIED_FIELDS, *MORE_COPIED_FIELDS)}
         request: dict[str, Any] = {"unique_key": f"lost-{self._generation}-{view.id}"}
-        request |= {name: raw for name, raw in given.items() if bytes(raw) not in (b"null", b"[]")}
+        request |= {name: raw for name, raw in copied.items() if bytes(raw) not in (b"null", b"[]")}
         placement = msgspec.json.decode(fields["placement"]) or {}
         request |= {name: value for name, value in placement.items() if value and name != "unmet"}
         optional = {
@@ -222,7 +246,9 @@ class Losses:
 
     def _note_effects(self, effects: Effects, first_id: int) -> None:
         # `first_own_id` is higher if the entry itself skipped ids after an earlier failover.
-        for job_id in range(max(first_id, self._state.first_own_id), self._state.next_job_id):
+        for job_id in range(
+            max(first_id, self._state.first_id_after_restore), self._state.next_job_id
+        ):
             if job_id not in self.jobs and (view := views.job(self._state, job_id)) is not None:
                 self._note_job(job_id, view.spec, view.created_ms, "recreated", view.schedule_id)
         for finished in effects.jobs_finished:
@@ -232,7 +258,7 @@ class Losses:
                 self._note_job(job.id, job.spec_row.spec, job.created_ms, action)
             self.jobs[job.id].status = lifecycle.STATUS[job.state]
             if job.attempt:
-                self._started.add(job.id)
+                self._started_job_ids.add(job.id)
 
     def _note_job(
         self, job_id: int, spec: Any, created_ms: int, action: str, schedule_id: str = ""
@@ -248,7 +274,7 @@ class Losses:
             if (view := views.job(self._state, job_id)) is not None:
                 job.status = lifecycle.STATUS[view.state]
                 if view.attempt:
-                    self._started.add(job_id)
+                    self._started_job_ids.add(job_id)
             job.action = self._action_of_child(job_id) or job.action
             is_over = job.status not in ("pending", "running")
             if is_over and job.action in ("exported", "manual") and not with_finished:
@@ -258,8 +284,8 @@ class Losses:
             else:
                 self.requests.pop(job_id, None)
         for workflow_id, lost in self.workflows.items():
-            if (flow := views_of_workflows.workflow(self._state, workflow_id)) is not None:
-                lost.status = flow.status
+            if (workflow := views_of_workflows.workflow(self._state, workflow_id)) is not None:
+                lost.status = workflow.status
             if self._action_of_child(workflow_id):
                 lost.action = "recreated"
             elif lost.status in OVER and not with_finished:
@@ -285,14 +311,14 @@ class Losses:
         request, (run_at_ms, expires_ms) = self.requests[job_id], self._times[job_id]
         if run_at_ms <= now_ms:
             request.pop("run_at", None)
-        if job_id in self._started:  # It has met its start deadline.
+        if job_id in self._started_job_ids:  # It has met its start deadline.
             request.pop("expires_at", None)
         elif 0 < expires_ms <= now_ms:
             self.jobs[job_id].action = "expired"
             del self.requests[job_id]
 
 
-class Folder(NamedTuple):
+class FolderSummary(NamedTuple):
     """A summary of one data folder: its last log position and the failovers that it knows. The
     folder with the most advanced log compares greatest.
     """
@@ -308,65 +334,84 @@ class Folder(NamedTuple):
         return [(each.generation, each.founders) for each in self.foundings]
 
 
-def _read(path: Path) -> Folder:
-    found = read_folder(path)
-    journal, entries = found.journal, found.journal.entries
+def _summarise_folder(path: Path) -> FolderSummary:
+    data_folder = read_folder(path)
+    journal, entries = data_folder.journal, data_folder.journal.entries
     # A founding that no write follows may have failed. Such a log is of the previous generation.
-    written = (term for command, _, term in reversed(entries) if command[:1] == COMMAND)
-    generation = generation_of(next(written, journal.base_term))
+    write_terms = (term for command, _, term in reversed(entries) if command[:1] == COMMAND)
+    generation = generation_of(next(write_terms, journal.base_term))
     entries = [entry for entry in entries if generation_of(entry[2]) <= generation]
     _, index, term = entries[-1] if entries else (b"", journal.base_index, journal.base_term)
     members = next(filter(None, (config_of(entry[0]) for entry in reversed(entries))), None)
-    if members is None and found.snapshots:
-        members = read_members(FILES, found.snapshots[-1], found.cluster)
+    if members is None and data_folder.snapshots:
+        members = read_members(FILES, data_folder.snapshots[-1], data_folder.cluster)
     layout = (members and members.layout) or NO_LAYOUT
-    return Folder(term, index, path, layout.foundings, members.incarnation if members else "")
+    return FolderSummary(
+        term, index, path, layout.foundings, members.incarnation if members else ""
+    )
 
 
-def _founding_after(best: Folder, folders: Sequence[Path], known: Sequence[Founding]) -> Founding:
-    """Return the first failover that left the log in `best` behind. The failovers that the cluster
-    reports take precedence over the folders' `fenced` files, which may name a competing failover
-    that was defeated.
+def _founding_after(
+    most_advanced: FolderSummary, folders: Sequence[Path], cluster_foundings: Sequence[Founding]
+) -> Founding:
+    """Return the first failover that left the log in `most_advanced` behind. The failovers that the
+    cluster reports take precedence over the folders' `fenced` files, which may name a competing
+    failover that was defeated.
     """
-    marks = [path for folder in folders if (path := folder / FENCED_FILE).is_file()]
-    marked = [msgspec.json.decode(path.read_bytes(), type=FenceMark).founding for path in marks]
-    foreign = [
-        founding
-        for founding in (*known, *marked)
-        if founding.generation > generation_of(best.term) or rivals_in(best.foundings, (founding,))
+    fence_files = [path for folder in folders if (path := folder / FENCED_FILE).is_file()]
+    fence_foundings = [
+        msgspec.json.decode(path.read_bytes(), type=FenceMark).founding for path in fence_files
     ]
-    if not foreign:
+    superseding = [
+        founding
+        for founding in (*cluster_foundings, *fence_foundings)
+        if founding.generation > generation_of(most_advanced.term)
+        or competing_failovers(most_advanced.foundings, (founding,))
+    ]
+    if not superseding:
         raise BackupError(
             "these data folders do not belong to a primary that a failover has replaced: give "
             "the data folders of the old primary's nodes, and the address of the new primary in "
             "--nodes. If you use cells, name the folders' cell with --cell"
         )
-    return min(foreign, key=lambda founding: founding.generation)
+    return min(superseding, key=lambda founding: founding.generation)
 
 
 def find_losses(
-    folders: Sequence[Path], known: Sequence[Founding], keys: TenantKeys, incarnation: str = ""
+    folders: Sequence[Path],
+    cluster_foundings: Sequence[Founding],
+    keys: TenantKeys,
+    incarnation: str = "",
 ) -> tuple[Losses, dict[str, Any]]:
-    """Replay the most advanced folder. Return its losses, and a summary of the log. The `known`
-    foundings are those of the cluster with this `incarnation`, and say nothing about another."""
-    logs = [_read(each) for each in folders]
-    best = max(logs, key=lambda log: log[:3])
-    if others := [log for log in logs if log.incarnation not in ("", best.incarnation)]:
+    """Replay the most advanced folder. Return its losses, and a summary of the log. The
+    `cluster_foundings` foundings are those of the cluster with this `incarnation`, and say nothing
+    about another."""
+    logs = [_summarise_folder(each) for each in folders]
+    most_advanced = max(logs, key=lambda log: log[:3])
+    if others := [log for log in logs if log.incarnation not in ("", most_advanced.incarnation)]:
         raise BackupError(
-            f"{best.path} and {others[0].path} belong to different clusters: run the command "
-            "separately for the folders of each cluster"
+            f"{most_advanced.path} and {others[0].path} belong to different clusters: run the "
+            "command separately for the folders of each cluster"
         )
-    if incarnation not in ("", best.incarnation):
-        known = ()
-    folder, founding = best.path, _founding_after(best, folders, known)
+    if incarnation not in ("", most_advanced.incarnation):
+        cluster_foundings = ()
+    folder, founding = (
+        most_advanced.path,
+        _founding_after(most_advanced, folders, cluster_foundings),
+    )
     # The log of a rival has nothing in common with the cluster's after its own cut.
-    shared = min(each.cut for each in rivals_in(best.foundings, (founding,)) or (founding,))
-    record = open_record(str(folder), folder)
-    earlier = [start for start in record.starts if start.index <= min(founding.committed, shared)]
-    start = earlier[-1] if earlier else record.starts[0]
+    cut_index = min(
+        each.cut
+        for each in competing_failovers(most_advanced.foundings, (founding,)) or (founding,)
+    )
+    recorded_log = open_recorded_log(str(folder), folder)
+    earlier = [
+        start for start in recorded_log.starts if start.index <= min(founding.committed, cut_index)
+    ]
+    start = earlier[-1] if earlier else recorded_log.starts[0]
     state = start.load()
     losses = Losses(state, keys, founding.generation)
-    for index, _, entry in record.entries(start.index):
+    for index, _, entry in recorded_log.entries(start.index):
         batch = decode_batch(entry)
         if founding.inherits(index, batch.epoch):
             apply(state, batch)
@@ -374,11 +419,13 @@ def find_losses(
             losses.apply(batch)
     summary = {
         "generation": founding.generation,
-        "cut_index": shared,
+        "cut_index": cut_index,
         "folder": str(folder),
-        "last_index": best.last_index,
-        "complete": start.index <= shared,
-        "other_generations": [str(log.path) for log in logs if log.lineage != best.lineage],
+        "last_index": most_advanced.last_index,
+        "complete": start.index <= cut_index,
+        "other_generations": [
+            str(log.path) for log in logs if log.lineage != most_advanced.lineage
+        ],
         "replayed_from": start.index,
         "entries": losses.entries,
         "from": time_text(losses.first_ms),
@@ -422,14 +469,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         if args.encryption_key_file is not None:
             args.encryption_key_file.read_bytes()  # `TenantKeys` would ignore an unreadable file.
         keys = TenantKeys(os.environ.get("QUORATE_ENCRYPTION_KEY"), args.encryption_key_file)
-        known = msgspec.json.decode(args.foundings, type=list[Founding])
-        losses, summary = find_losses(args.folders, known, keys, args.incarnation)
+        cluster_foundings = msgspec.json.decode(args.foundings, type=list[Founding])
+        losses, summary = find_losses(args.folders, cluster_foundings, keys, args.incarnation)
         losses.refresh(with_finished=args.with_finished, now_ms=int(time.time() * 1000))
         _export(args.export, losses.requests)
         _export(args.export_workflows, losses.workflow_requests)
     except KeyMissing as error:
-        why = str(error).removeprefix("this node ").partition(":")[0]
-        print(f"quorate: this command {why}: give --encryption-key-file", file=sys.stderr)
+        reason = str(error).removeprefix("this node ").partition(":")[0]
+        print(f"quorate: this command {reason}: give --encryption-key-file", file=sys.stderr)
         return 1
     except (BackupError, ConsensusStartError, OSError, msgspec.MsgspecError) as error:
         print(f"quorate: {error}", file=sys.stderr)

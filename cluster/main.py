@@ -20,7 +20,7 @@ from cluster.history import HistoryError
 from cluster.node import Node
 from cluster.preflight import NodeStartError
 from cluster.settings import Settings, SettingsError, without_credentials
-from cluster.vitals.file_descriptors import raise_limit, shortage
+from cluster.vitals.file_descriptors import raise_limit, shortage_warning
 from cluster.vitals.malloc_tuning import share_one_heap
 
 # The garbage collector does not track rows, and the hot path creates no cycles, so collections are
@@ -29,12 +29,12 @@ from cluster.vitals.malloc_tuning import share_one_heap
 GC_THRESHOLDS = (5_000, 4, 2_500)
 # The GIL switch interval: how long another thread (usually the history writer) can delay each
 # iteration of the event loop. Python's default is ten times as long.
-SWITCH_S = 0.0005
+GIL_SWITCH_INTERVAL_S = 0.0005
 
 log = logging.getLogger("quorate")
 
 
-class LogLines(logging.Formatter):
+class CredentialMaskingFormatter(logging.Formatter):
     """A log formatter that masks credentials in URLs, which libraries log unchanged."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -49,11 +49,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     except SettingsError as error:
         print(f"quorate: {error}", file=sys.stderr)
         return 2
-    lines = logging.StreamHandler()
-    lines.setFormatter(
-        LogLines(f"%(asctime)s %(levelname)s %(name)s [{settings.name}] %(message)s")
+    handler = logging.StreamHandler()
+    handler.setFormatter(
+        CredentialMaskingFormatter(
+            f"%(asctime)s %(levelname)s %(name)s [{settings.name}] %(message)s"
+        )
     )
-    logging.basicConfig(level=settings.log_level.upper(), handlers=[lines])
+    logging.basicConfig(level=settings.log_level.upper(), handlers=[handler])
     try:
         return _run(settings)
     except KeyboardInterrupt:
@@ -72,17 +74,17 @@ async def _serve(settings: Settings) -> int:
     for warning in settings.warnings():
         log.warning(warning)
     raise_limit()
-    scarce = shortage(settings.connections_expected)
-    if scarce is not None:
-        log.warning(scarce)
+    file_limit_warning = shortage_warning(settings.connections_expected)
+    if file_limit_warning is not None:
+        log.warning(file_limit_warning)
     node = Node(
         settings, on_stuck=exit_process, once_serving=_collect_and_freeze, on_fatal=exit_process
     )
     stop = asyncio.Event()
-    sys.setswitchinterval(SWITCH_S)
+    sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
     try:
         started = await _start(node, stop)
     except (NodeStartError, HistoryError) as error:

@@ -25,7 +25,7 @@ from cluster.actors.history.member_removal_check import RemovalCheck
 from cluster.actors.history.recorder import HistoryRecorder
 from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.actors.maintenance import backup_scheduler_of
-from cluster.actors.maintenance.backup_destination_check import require_places
+from cluster.actors.maintenance.backup_destination_check import require_destinations
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner, DeadStepPruner
 from cluster.actors.maintenance.feature_level_upgrader import Upgrader
 from cluster.actors.maintenance.missing_leader_logging import LeaderWatch
@@ -35,7 +35,7 @@ from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.proposals.result_waiters import Waiters
 from cluster.actors.proposals.submission_merging import SubmissionBatcher
 from cluster.actors.schedules.fire_time_calculator import Planner
-from cluster.actors.schedules.launch_fast_path import PromptLauncher
+from cluster.actors.schedules.launch_fast_path import FastPathLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import CellHooks, Services
@@ -44,7 +44,7 @@ from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import ClockWatch
 from cluster.actors.time.time_corrector import TimeCorrector
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.workers.failure_detector import Detector
+from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry, send_wakeups_to_workers
@@ -54,8 +54,8 @@ from cluster.api.nodes.peer_history_client import PeerHistoryClient
 from cluster.api.schedules.task_defaults_sync import DeclarationFollower
 from cluster.api_server import ApiServers, port_hint
 from cluster.backup import BackupError
-from cluster.backup.known_destinations_file import Destinations, note
-from cluster.backup.node_interface import Source
+from cluster.backup.known_destinations_file import Destinations, record_destinations
+from cluster.backup.node_interface import BackupSource
 from cluster.clock import Clock, GuardedClock, SystemClock, elapsed_ms, host_id
 from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferError
 from cluster.consensus.read_only_views import observe_timer
@@ -64,9 +64,9 @@ from cluster.consensus_settings import consensus_config, release
 from cluster.feature_level_file import LevelError, LevelFile
 from cluster.history import History
 from cluster.machine.cells import identity
-from cluster.machine.feature_level_support import OWN, Support
+from cluster.machine.feature_level_support import OWN_SUPPORT, LevelSupport
 from cluster.policy.timing import RELEASES
-from cluster.preflight import NodeStartError, prepare_folder, require_free, require_store
+from cluster.preflight import NodeStartError, prepare_folder, require_free_address, require_store
 from cluster.projections.metrics import Metrics
 from cluster.projections.pause_intervals import PauseIntervals
 from cluster.projections.time_series import TimeSeries
@@ -101,7 +101,7 @@ class Node:
             It must exit the process.
     """
 
-    highest_level = OWN.highest  # The highest feature level that this release supports.
+    highest_level = OWN_SUPPORT.highest  # The highest feature level that this release supports.
     make_raft, open_history = RaftState, History.open  # Simulations replace these.
 
     def __init__(
@@ -123,10 +123,10 @@ class Node:
             elapsed_ms if clock is None else clock.monotonic_ms,
             round(settings.clock_jump_wait_seconds * 1000),
         )
-        self._stopping: set[asyncio.Task[None]] = set()
+        self._stopping_tasks: set[asyncio.Task[None]] = set()
         self._started = self._is_up = False
         self._closing: asyncio.Task[None] | None = None
-        self._founding: asyncio.Task[None] | None = None
+        self._new_cell_restart: asyncio.Task[None] | None = None
         self._ended = asyncio.Event()
         self._level_file = LevelFile(settings.data, self.highest_level)
 
@@ -148,7 +148,7 @@ class Node:
         support = self._level_file.support(settings.feature_level_max)
         config = self._consensus_config(support)
         self.raft = self.make_raft(config, clock, settings.advertise_http, support=support)
-        self.raft.on_level(self._level_file.reached)
+        self.raft.on_level(self._level_file.record_level)
         self.ready_queues = ReadyQueues()
         self.metrics = Metrics(lambda: self.raft.state, self._gauges, clock.now_ms())
         self.vitals = Vitals(
@@ -158,9 +158,9 @@ class Node:
             self._on_stuck,
             settings.memory_limit_mb,
         )
-        self.vitals.queues = self._queues
-        stood_s = self.vitals.loop.stall_seconds
-        self.leader_watch = LeaderWatch(self.raft, stood_s, settings.election_min_ms)
+        self.vitals.queues = self._queue_sizes
+        stall_seconds = self.vitals.loop.stall_seconds
+        self.leader_watch = LeaderWatch(self.raft, stall_seconds, settings.election_min_ms)
         self.metrics.add_gauges(self.vitals.gauges)
         self.metrics.add_gauges(self.raft.step_store.gauges)
         self._measure()
@@ -169,23 +169,32 @@ class Node:
         self.clocks = ClockWatch(
             self.raft, clock, self.peer_clocks.ask, RELEASES, release(), host_id()
         )
-        source = Source(
+        source = BackupSource(
             self.raft.consensus, self.history, settings.advertise, release(), settings.data
         )
-        pace, secret = settings.history_fetch_mb_per_second * (1 << 20), settings.cluster_secret
-        ask_history = PeerHistoryClient.of(self.raft, clock, settings)
-        self.fetcher = Fetcher(self.raft, self.history, ask_history, secret, pace)
+        fetch_bytes_per_second, secret = (
+            settings.history_fetch_mb_per_second * (1 << 20),
+            settings.cluster_secret,
+        )
+        history_client = PeerHistoryClient.of(self.raft, clock, settings)
+        self.fetcher = Fetcher(
+            self.raft, self.history, history_client, secret, fetch_bytes_per_second
+        )
         self.metrics.add_gauges(self.fetcher.gauges)
-        watches: list[Actor] = [self.clocks, self.fetcher, *_trace_exporters(self.raft, settings)]
+        background_actors: list[Actor] = [
+            self.clocks,
+            self.fetcher,
+            *_trace_exporters(self.raft, settings),
+        ]
         backup_scheduler = backup_scheduler_of(self.raft, source, settings, clock)
         if backup_scheduler is not None:
-            watches.append(backup_scheduler)
+            background_actors.append(backup_scheduler)
             self.metrics.add_gauges(backup_scheduler.gauges)
         sealer = Sealer(self.raft, settings)
         self.proposer = Proposer(self.raft, settings.overload_wait_seconds, sealer)
-        region_watch = self._watch_regions(watches)
+        region_watch = self._watch_regions(background_actors)
         self.watches = Supervisor(
-            watches,
+            background_actors,
             lambda actor: log.critical(
                 "the background task %s keeps crashing and is now off: see the errors above, "
                 "then restart this node",
@@ -224,10 +233,10 @@ class Node:
         self.serving = ApiServers(self.services)
         self._watch_directory()
 
-    def _watch_regions(self, watches: list[Actor]) -> RegionWatch:
+    def _watch_regions(self, background_actors: list[Actor]) -> RegionWatch:
         watch = RegionWatch(self.raft, self.proposer, self.settings)
         if self.settings.region:
-            watches.append(watch)
+            background_actors.append(watch)
         self.metrics.add_gauges(watch.gauges)
         text = "Age of the oldest committed log entry that a member has not acknowledged"
         self.metrics.add_gauge("quorate_replica_lag_seconds", text, "member", watch.lags_s)
@@ -235,20 +244,20 @@ class Node:
         self.metrics.add_gauge("quorate_standby_lag_seconds", text, "region", watch.standby_lags_s)
         return watch
 
-    def _feed(self, projection: ReadyQueues | Metrics | LeaderMetrics) -> None:
+    def _subscribe_projection(self, projection: ReadyQueues | Metrics | LeaderMetrics) -> None:
         feed, kinds = projection.feed, projection.feeds_on
         self.raft.on_effects(lambda e, _: feed(e), *kinds, in_parts=projection is not self.metrics)
 
     def _measure(self) -> None:
-        self._feed(self.ready_queues)
-        self._feed(self.metrics)
+        self._subscribe_projection(self.ready_queues)
+        self._subscribe_projection(self.metrics)
         self.series, self.pause_intervals = TimeSeries(self.raft), PauseIntervals(self.raft)
-        leading = LeaderMetrics(
+        leader_metrics = LeaderMetrics(
             lambda: self.raft.is_leader, lambda: self.raft.state, self.ready_queues,
             self.clock.now_ms, self.settings.data,
         )  # fmt: skip
-        self._feed(leading)
-        self.metrics.add_source(leading.take)
+        self._subscribe_projection(leader_metrics)
+        self.metrics.add_source(leader_metrics.take)
 
     def _leader_duties(self, ttl_ms: int) -> Supervisor:
         """Build the supervisor of the actors that run only on the leader."""
@@ -258,7 +267,7 @@ class Node:
         self.immediate = ImmediateDispatch(
             raft, proposer, registry, ready, self.dispatcher, is_on=settings.fast_paths
         )
-        on_time = PromptLauncher(raft, proposer, clock, self.immediate)
+        prompt_launcher = FastPathLauncher(raft, proposer, clock, self.immediate)
         self.pruner = DeadLetterPruner(raft, proposer, settings.dead_letters_max)
         self.step_pruner = DeadStepPruner(
             raft, proposer, StepCapacity(lambda: raft.state, settings)
@@ -266,11 +275,11 @@ class Node:
         return Supervisor(
             [
                 self.corrector,
-                Timekeeper(raft, proposer, clock, on_time.launch),
+                Timekeeper(raft, proposer, clock, prompt_launcher.launch),
                 self.dispatcher,
                 *(duty(raft, proposer, clock) for duty in (Scheduler, Replanner)),
                 DeclarationFollower(lambda: self.services),
-                Detector(raft, proposer, registry, clock, ttl_ms),
+                FailureDetector(raft, proposer, registry, clock, ttl_ms),
                 self.pruner,
                 self.step_pruner,
                 ReleaseWatch(raft, proposer, clock, ready, settings.release_wait_seconds),
@@ -282,7 +291,7 @@ class Node:
             self._on_give_up,
         )
 
-    def _consensus_config(self, support: Support = OWN) -> ConsensusConfig:
+    def _consensus_config(self, support: LevelSupport = OWN_SUPPORT) -> ConsensusConfig:
         return consensus_config(self.settings, support, self._on_fatal or self._fail)
 
     def _gauges(self) -> dict[str, float]:
@@ -290,7 +299,7 @@ class Node:
         raft = self.raft
         gauges: dict[str, float] = {
             "raft_is_leader": raft.is_leader,
-            "no_leader_seconds": self.leader_watch.without_s(),
+            "no_leader_seconds": self.leader_watch.leaderless_s(),
             "raft_term": raft.consensus.term,
             "raft_commit_index": raft.commit_index,
             "raft_applied_index": raft.applied_index,
@@ -317,7 +326,7 @@ class Node:
                     gauges.setdefault(f"{source}_{name}", value)
         return gauges
 
-    def _queues(self) -> dict[str, int]:
+    def _queue_sizes(self) -> dict[str, int]:
         """Return the sizes of this node's internal queues and buffers, by name."""
         return {
             **self.leader_duties.waiting(),
@@ -330,16 +339,16 @@ class Node:
 
     # -- leadership ------------------------------------------------------------------------------
 
-    def _on_leadership(self, leads: bool) -> None:
+    def _on_leadership(self, is_leader: bool) -> None:
         cells = self._cells()
         if cells is not None:
             cells.update()
-        if leads and (cells is None or cells.is_ready):
+        if is_leader and (cells is None or cells.is_ready):
             self.leader_duties.start()
             return
         for task in self.leader_duties.stop():
-            self._stopping.add(task)
-            task.add_done_callback(self._stopping.discard)
+            self._stopping_tasks.add(task)
+            task.add_done_callback(self._stopping_tasks.discard)
 
     def _cells(self) -> CellHooks | None:
         """Return this node's part in a group of cells. It is loaded when it is first needed."""
@@ -364,8 +373,8 @@ class Node:
         """Handle a leader actor that keeps crashing: transfer leadership, or restart the actors if
         this node remains leader."""
         task = asyncio.create_task(self._step_down(actor))
-        self._stopping.add(task)
-        task.add_done_callback(self._stopping.discard)
+        self._stopping_tasks.add(task)
+        task.add_done_callback(self._stopping_tasks.discard)
 
     async def _step_down(self, actor: str) -> None:
         log.critical(
@@ -389,11 +398,11 @@ class Node:
                 in use.
         """
         # Check before writing anything, so that a mistaken start leaves no data folder behind.
-        require_free(self.settings.listen, "listen")
-        require_free(self.settings.http, "http")
+        require_free_address(self.settings.listen, "listen")
+        require_free_address(self.settings.http, "http")
         require_store(self.settings.backup_store)
         try:
-            await require_places(self.settings)
+            await require_destinations(self.settings)
         except BackupError as error:
             raise NodeStartError(str(error)) from error
         prepare_folder(self._consensus_config())
@@ -403,18 +412,18 @@ class Node:
             self._level_file.read(joins=self.settings.join)
             adopt_successor(self.settings.data)
             self._build()
-            self.raft.on_split(self._found_if_split_off)
+            self.raft.on_split(self._restart_if_split_off)
             self.vitals.start()
             await self.raft.consensus.start()
         except (ConsensusStartError, LevelError, OSError) as error:
-            await self._abandon()
+            await self._abort_start()
             raise NodeStartError(str(error)) from error
         except asyncio.CancelledError:
-            await self._abandon()
+            await self._abort_start()
             raise
         self._started = True
         self._level_file.write()
-        note(
+        record_destinations(
             self.settings.data,
             Destinations.of(self.settings.backup_folder, self.settings.backup_store),
         )
@@ -440,9 +449,9 @@ class Node:
         self._is_up = True
         self._once_serving()
         self.vitals.watch()  # Start last, so that slow start-up work is not reported as a stall.
-        self._found_if_split_off()
+        self._restart_if_split_off()
 
-    async def _abandon(self) -> None:
+    async def _abort_start(self) -> None:
         if hasattr(self, "history"):
             self.vitals.stop()
             await self.history.close()
@@ -470,7 +479,8 @@ class Node:
             ending.cancel()
         if not done:
             raise TimeoutError(
-                f"the node is not ready after {timeout_s:g} s: {self.leader_watch.missing()}"
+                f"the node is not ready after {timeout_s:g} s: "
+                f"{self.leader_watch.not_ready_reason()}"
             )
         if joining not in done:
             raise NodeStartError(self.failure or "the node was stopped before it was ready")
@@ -490,9 +500,9 @@ class Node:
         if self.failure is None:
             self.failure = reason
             log.critical("this node stops: %s", reason)
-            asyncio.get_running_loop().call_soon(self._begin_end)
+            asyncio.get_running_loop().call_soon(self._begin_fatal_stop)
 
-    def _begin_end(self) -> None:
+    def _begin_fatal_stop(self) -> None:
         try:
             self.raft.leave_at_once()
         finally:
@@ -517,8 +527,8 @@ class Node:
 
     async def stop(self) -> None:
         """Drain and stop the node. Repeated and concurrent calls all return once it has stopped."""
-        if self._founding not in (None, asyncio.current_task()):
-            await asyncio.wait([self._founding])
+        if self._new_cell_restart not in (None, asyncio.current_task()):
+            await asyncio.wait([self._new_cell_restart])
         if self._started:
             self._close_once()
         if self._closing is not None:
@@ -553,7 +563,7 @@ class Node:
             await self.services.cells.close()
         await self.watches.stopped()
         await self.peer_clocks.close()
-        await asyncio.gather(*self._stopping, return_exceptions=True)
+        await asyncio.gather(*self._stopping_tasks, return_exceptions=True)
         self.vitals.stop()
         await self.raft.consensus.stop()
 
@@ -561,10 +571,10 @@ class Node:
         self.raft.step_store.close()
         await self.history.close()
 
-    def _found_if_split_off(self) -> None:
+    def _restart_if_split_off(self) -> None:
         if self.raft.split_off_at and self._is_up:
             self._started = self._is_up = False
-            self._founding = asyncio.create_task(self._restart_in_new_cell())
+            self._new_cell_restart = asyncio.create_task(self._restart_in_new_cell())
 
     async def _restart_in_new_cell(self) -> None:
         """Leave the cluster that was split, and start again as a member of the new cell."""

@@ -22,14 +22,16 @@ class NodeStartError(Exception):
     """The node cannot start. The one-line message names the file or port and the fix."""
 
 
-def require_free(address: str, flag: str) -> None:
+def require_free_address(address: str, flag: str) -> None:
     """Raise NodeStartError if the address cannot be bound."""
     host, port = parse_address(address, flag)
     try:
-        family, kind, _, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        family, kind, _, _, socket_address = socket.getaddrinfo(
+            host, port, type=socket.SOCK_STREAM
+        )[0]
         with socket.socket(family, kind) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(where)
+            probe.bind(socket_address)
     except OSError as error:
         raise NodeStartError(
             f"cannot listen on {address} for {PURPOSES[flag]}: {explain_bind_error(error, flag)}"
@@ -70,10 +72,10 @@ def prepare_folder(config: ConsensusConfig) -> None:
         raise NodeStartError(
             f"cannot create data folder {config.data_dir}: {error.strerror}"
         ) from error
-    require_own(config.data_dir, config.node_id)
+    require_own_folder(config.data_dir, config.node_id)
 
 
-def require_own(data: Path, node_id: str) -> None:
+def require_own_folder(data: Path, node_id: str) -> None:
     """Raise NodeStartError if the folder belongs to another node or is locked.
 
     This runs before the history database is opened, because opening it checkpoints the write-ahead
@@ -105,9 +107,9 @@ def require_store(address: str) -> None:
     """Raise NodeStartError if no installed package supports the backup store's URL scheme."""
     if not address:
         return
-    from cluster.backup.object_store import require_known
+    from cluster.backup.object_store import require_supported_url
 
     try:
-        require_known(address)
+        require_supported_url(address)
     except BackupError as error:
         raise NodeStartError(f"the setting backup_store cannot be used: {error}") from error

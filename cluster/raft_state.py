@@ -32,7 +32,7 @@ from cluster.machine import splits
 from cluster.machine.apply import Strictness, apply_batch_in_steps
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
-from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.base.yielding_generators import Steps, run_to_end
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import decode_batch, encode_entry
 from cluster.machine.effects import (
@@ -45,12 +45,12 @@ from cluster.machine.effects import (
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     LEVEL_12,
-    OWN,
+    OWN_SUPPORT,
+    LevelSupport,
     MemberLevels,
-    Support,
     refusal,
 )
-from cluster.machine.ids_after_restore import after_failover, opening
+from cluster.machine.ids_after_restore import failover_command, initial_commands
 from cluster.machine.state import State
 from cluster.step_result_spilling import StepStore
 
@@ -83,7 +83,7 @@ def _dispose(state: State) -> None:
         functions.popitem()  # Its scratch files are closed with the last reference.
 
 
-def _describe(founding: Founding, layout: Layout) -> str:
+def _describe_failover(founding: Founding, layout: Layout) -> str:
     """Return the target of a failover's entry in the audit trail."""
     region = layout.region_of(founding.founders[0])
     forced = ", not the designated successor" * bool(founding.rank)
@@ -103,14 +103,14 @@ class RaftState:
         clock: Clock,
         own_http: str,
         make_consensus: Callable[..., Consensus] = Consensus,
-        support: Support = OWN,
+        support: LevelSupport = OWN_SUPPORT,
         level: int = BASE_LEVEL,
     ) -> None:
         """Create the replica. A simulation can pass its own `make_consensus(config, machine,
         on_role)` and start at another feature `level`."""
         Strictness.report = _report_bug
         self.state = State()
-        self.state.own_folder = self._own_folder
+        self.state.data_folder = self._own_folder
         self.support = support
         self.feature_level = self.state.level = level
         self._fast_paths = config.fast_paths
@@ -124,23 +124,25 @@ class RaftState:
         self._entry_boundary = asyncio.Event()
         self._entry_boundary.set()
         self.is_leader = False
-        self.hands_over = False  # True while a requested leadership transfer is in progress.
+        self.is_transferring = False  # True while a requested leadership transfer is in progress.
         self.epoch = 0
-        self._skipped_in = 0  # The term in which this node skipped numbers after a failover.
+        self._ids_skipped_in_term = (
+            0  # The term in which this node skipped numbers after a failover.
+        )
         self.listener_errors_total = 0
         self._clock = clock
         self.own_url = api_url({**config.meta, "http": own_http})
         self._listeners = Listeners()
         self._entry_listeners: list[EntryListener] = []
-        self._restored: list[Callable[[State], None]] = []
-        self._preparing: list[Callable[[State], Callable[[], None]]] = []
+        self._restore_listeners: list[Callable[[State], None]] = []
+        self._projection_builders: list[Callable[[State], Callable[[], None]]] = []
         self._level_listeners: list[Callable[[int], None]] = []
         # How many rewinds of time and splits the projections and leader actors were told about.
         self._setbacks = 0
         self._split_setbacks = 0  # That count after the last split.
         self._split_listeners: list[Callable[[], None]] = []
         self.split_off_at = 0  # The log index at which this node left to found a new cell.
-        self._leadership: list[Callable[[bool], None]] = []
+        self._leadership_listeners: list[Callable[[bool], None]] = []
         self._leader_listeners: list[Callable[[str | None], None]] = []
         self._epoch_gates: list[Callable[[], bool]] = []
         self._truncate_gates: list[Callable[[int], Awaitable[None]]] = []
@@ -160,12 +162,12 @@ class RaftState:
 
     def on_restored(self, listener: Callable[[State], None]) -> None:
         """Call `listener(state)` when a snapshot has replaced the state."""
-        self._restored.append(listener)
+        self._restore_listeners.append(listener)
 
     def forget(self, entries: EntryListener, restored: Callable[[State], None]) -> None:
         """Unsubscribe listeners that were added with `on_entry` and `on_restored`."""
         self._entry_listeners.remove(entries)
-        self._restored.remove(restored)
+        self._restore_listeners.remove(restored)
 
     def on_level(self, listener: Callable[[int], None]) -> None:
         """Call `listener(level)` when the feature level changes, even if this release does not
@@ -175,12 +177,12 @@ class RaftState:
     def before_restored(self, prepare: Callable[[State], Callable[[], None]]) -> None:
         """Register a projection that is rebuilt when the state is replaced. `prepare(state)` builds
         it, possibly in another thread, and returns a function that installs it."""
-        self._preparing.append(prepare)
+        self._projection_builders.append(prepare)
 
     def on_leadership(self, listener: Callable[[bool], None]) -> None:
         """Call `listener(True)` when this node becomes leader and `listener(False)` when that
         ends."""
-        self._leadership.append(listener)
+        self._leadership_listeners.append(listener)
 
     def on_leader(self, listener: Callable[[str | None], None]) -> None:
         """Call `listener(url)` on every node when the leader changes. `url` is the base URL of the
@@ -209,7 +211,7 @@ class RaftState:
     def apply(self, entry: bytes, index: int) -> object:
         """Apply one committed entry. This never raises: every node rejects a malformed entry in the
         same way."""
-        return at_once(self.apply_in_steps(entry, index))
+        return run_to_end(self.apply_in_steps(entry, index))
 
     def apply_in_steps(self, entry: bytes, index: int) -> Steps[object]:
         """Apply one committed entry, yielding to the event loop if it is large. At a yield, jobs
@@ -236,7 +238,7 @@ class RaftState:
         if self._has_stopped_applying:
             return None
         functions = self.state.tables.functions
-        if functions.fresh_bytes or functions.freed_bytes:
+        if functions.new_large_bytes or functions.freed_bytes:
             self.step_store.after_entry(functions)
         self._applied_index = index
         for delivery in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
@@ -318,7 +320,7 @@ class RaftState:
                 "the cluster's time was set back to %s", timestamp.isoformat(" ", "seconds")
             )
         self._setbacks = self.state.setbacks
-        for prepare in self._preparing if not self.split_off_at else ():
+        for prepare in self._projection_builders if not self.split_off_at else ():
             prepare(self.state)()
         self._restart_leadership()
 
@@ -356,14 +358,14 @@ class RaftState:
         return () if split is None else split.members
 
     def has_state_on_disk(self) -> bool:
-        return self.state.tables.functions.large.total > LARGE_STATE_BYTES
+        return self.state.tables.functions.large_usage.total > LARGE_STATE_BYTES
 
-    def _on_disk_broken(self, why: str) -> None:
+    def _on_disk_broken(self, reason: str) -> None:
         """Stop after a scratch file failed; any thread may call this. If a reducer was reading the
         file, this replica has diverged, so it applies no more entries and writes no snapshot."""
         if not self._has_stopped_applying:
             self._has_stopped_applying = self._is_broken = True
-            self.consensus.fail_soon(why)
+            self.consensus.fail_soon(reason)
 
     def snapshot(self) -> Iterator[bytes]:
         if self._is_broken:
@@ -377,17 +379,17 @@ class RaftState:
         """Load a snapshot into a new state, in any thread. The returned function installs that
         state on the event loop, and in turn returns a function that frees the old state."""
         state = machine_snapshot.load(chunks, self.support.highest, self.step_store.spill_now)
-        state.own_folder = self._own_folder
+        state.data_folder = self._own_folder
         if not self._fast_paths:
             state.switch_off_fast_paths()
-        prepared = [prepare(state) for prepare in self._preparing]
+        installers = [prepare(state) for prepare in self._projection_builders]
 
         def adopt() -> Callable[[], None]:
             old, self.state = self.state, state
             self._setbacks = state.setbacks
-            for put in prepared:
-                put()
-            for listener in self._restored:
+            for install in installers:
+                install()
+            for listener in self._restore_listeners:
                 listener(state)
             if state.level != self.feature_level:
                 self._adopt_level()
@@ -426,11 +428,11 @@ class RaftState:
         if awaits_incarnation or not all(gate() for gate in self._epoch_gates):
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
             return
-        if is_founding and self._skipped_in != term:
+        if is_founding and self._ids_skipped_in_term != term:
             self._skip_lost_numbers(term)
             return
 
-        def opened(outcome: ProposalOutcome, results: object) -> None:
+        def on_outcome(outcome: ProposalOutcome, results: object) -> None:
             # The batch is rejected if it was stamped before this node saw a rewind of time.
             is_refused = isinstance(results, list) and Rejected.STALE_EPOCH in results
             if outcome is ProposalOutcome.APPLIED and self.epoch == term and not is_refused:
@@ -440,40 +442,40 @@ class RaftState:
                     term,
                     self.applied_index,
                 )
-                for listener in self._leadership:
+                for listener in self._leadership_listeners:
                     listener(True)
             elif self.epoch == term and self.consensus.role is Role.LEADER:
                 asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
 
         incarnation = self.consensus.members().incarnation
-        commands = opening(self.state, incarnation, self.levels(), self._clock.now_ms())
+        commands = initial_commands(self.state, incarnation, self.levels(), self._clock.now_ms())
         if is_founding:  # Only one batch opens a generation, so the failover is audited once.
             commands += self._audit_of_failover()
-        self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], opened)
+        self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], on_outcome)
 
     def _audit_of_failover(self) -> list[NoteAct]:
         layout = self.consensus.members().layout or NO_LAYOUT
         return [
-            NoteAct(each.by, "fail over", _describe(each, layout))
-            for each in layout.foundings
-            if each.by and each.generation > generation_of(self.state.epoch)
+            NoteAct(founding.by, "fail over", _describe_failover(founding, layout))
+            for founding in layout.foundings
+            if founding.by and founding.generation > generation_of(self.state.epoch)
         ]
 
     def _skip_lost_numbers(self, term: int) -> None:
         """Propose the first batch after a failover. It keeps the previous epoch and time, so that
         no timer fires and creates a job before the ids have been skipped."""
 
-        def skipped(outcome: ProposalOutcome, results: object) -> None:
+        def on_outcome(outcome: ProposalOutcome, results: object) -> None:
             if outcome is ProposalOutcome.APPLIED and results == [DONE]:
-                self._skipped_in = term
+                self._ids_skipped_in_term = term
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
 
         state, foundings = self.state, (self.consensus.members().layout or NO_LAYOUT).foundings
-        command = after_failover(
+        command = failover_command(
             state, self._clock.now_ms(), foundings[-1].rank if foundings else 0
         )
         entry = encode_entry(state.epoch, state.now_ms, [command], state.setbacks)
-        self.consensus.propose(entry, skipped)
+        self.consensus.propose(entry, on_outcome)
 
     def _reopen_epoch(self, term: int) -> None:
         if self.epoch == term and self.consensus.role is Role.LEADER:
@@ -483,7 +485,7 @@ class RaftState:
         if self.is_leader:
             self.is_leader = False
             log.info("this node is no longer the leader")
-            for listener in self._leadership:
+            for listener in self._leadership_listeners:
                 listener(False)
 
     def leave_at_once(self) -> None:
@@ -587,13 +589,13 @@ class RaftState:
         """Return the applied membership epoch, and the ids of the data folders of all current and
         removed members. No other cluster has any of these ids."""
         members = applied_members(self.consensus)
-        found = {member.folder for member in members.members} | {f for _, f in members.removed}
-        return members.epoch, found - {""}
+        folder_ids = {member.folder for member in members.members} | {f for _, f in members.removed}
+        return members.epoch, folder_ids - {""}
 
     def levels(self) -> list[MemberLevels]:
         """Return the feature levels that each member, including this one, reports it supports."""
         peers = self.consensus.peers()
-        reported = {peer.id: Support.read(peer.meta) for peer in peers if peer.connected}
+        reported = {peer.id: LevelSupport.read(peer.meta) for peer in peers if peer.connected}
         reported[self.node_id] = self.support
         return [MemberLevels(each, reported.get(each)) for each in self.consensus.members().ids]
 
@@ -608,11 +610,11 @@ class RaftState:
 
     async def transfer(self, target: str | None, timeout_ms: int = 5_000) -> str:
         """Hand leadership over; returns the new leader's id. Raises TransferError."""
-        self.hands_over = True
+        self.is_transferring = True
         try:
             return await self.consensus.transfer_leadership(target, timeout_ms)
         finally:
-            self.hands_over = False
+            self.is_transferring = False
 
     def status(self) -> dict[str, Any]:
         consensus = self.consensus

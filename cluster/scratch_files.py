@@ -62,25 +62,27 @@ class _File:
 class Spilled:
     """Bytes that are in a scratch file. `len()` needs no disk; `bytes()` reads them."""
 
-    __slots__ = ("_file", "_place")
+    __slots__ = ("_file", "_offset_and_length")
 
     def __init__(self, file: _File, offset: int, length: int) -> None:
         self._file = file
-        self._place = offset << _LENGTH_BITS | length  # One number, as there may be millions.
+        self._offset_and_length = (
+            offset << _LENGTH_BITS | length
+        )  # One number, as there may be millions.
         file.live_bytes += _CHECKSUM.size + length
 
     def __del__(self) -> None:
         # Without a call in this line, no other thread can run in the middle of it.
-        self._file.live_bytes -= (self._place & _LENGTH_MASK) + _CHECKSUM.size
+        self._file.live_bytes -= (self._offset_and_length & _LENGTH_MASK) + _CHECKSUM.size
 
     def __len__(self) -> int:
-        return self._place & _LENGTH_MASK
+        return self._offset_and_length & _LENGTH_MASK
 
     def __bytes__(self) -> bytes:
         """Read the value from disk. Raises ScratchError."""
         file, size = self._file, len(self) + _CHECKSUM.size
         try:
-            stored = os.pread(file.descriptor, size, self._place >> _LENGTH_BITS)
+            stored = os.pread(file.descriptor, size, self._offset_and_length >> _LENGTH_BITS)
         except OSError as error:
             raise file.scratch.broken(error.strerror or str(error)) from error
         value = stored[_CHECKSUM.size :]
@@ -122,24 +124,24 @@ class Scratch:
     ) -> None:
         self.folder = folder
         self._on_broken = on_broken
-        self._process = os.getpid()
-        self._writing = threading.Lock()
+        self._owner_pid = os.getpid()
+        self._write_lock = threading.Lock()
         self._files: list[weakref.ref[_File]] = []  # The last one is being filled.
 
     def write(self, values: Sequence[SupportsBytes]) -> list[Spilled]:
         """Write the values; any thread may call this. On OSError, nothing changes for the
         caller."""
         written: list[Spilled] = []
-        with self._writing:
-            some, size = list[bytes](), 0
+        with self._write_lock:
+            batch, size = list[bytes](), 0
             for value in values:
-                some.append(bytes(value))
-                size += len(some[-1])
+                batch.append(bytes(value))
+                size += len(batch[-1])
                 if size >= WRITE_BYTES:
-                    written += self._append(some)
-                    some, size = [], 0
-            if some:
-                written += self._append(some)
+                    written += self._append(batch)
+                    batch, size = [], 0
+            if batch:
+                written += self._append(batch)
         return written
 
     def _append(self, values: list[bytes]) -> list[Spilled]:
@@ -148,9 +150,11 @@ class Scratch:
             file = self._new_file()
         checksums = map(_CHECKSUM.pack, map(crc32, values))
         data = b"".join(chain.from_iterable(zip(checksums, values, strict=True)))
-        done = 0
-        while done < len(data):
-            done += os.pwrite(file.descriptor, memoryview(data)[done:], file.size + done)
+        written_bytes = 0
+        while written_bytes < len(data):
+            written_bytes += os.pwrite(
+                file.descriptor, memoryview(data)[written_bytes:], file.size + written_bytes
+            )
         lengths = [*map(len, values)]
         offsets = accumulate(map(_CHECKSUM.size.__add__, lengths), initial=file.size)
         file.size += len(data)
@@ -170,10 +174,10 @@ class Scratch:
 
     def broken(self, cause: str) -> ScratchError:
         """Reports a failed read, and returns the error to raise."""
-        why = (
+        message = (
             f"A scratch file in {self.folder or tempfile.gettempdir()} cannot be read ({cause}). "
             "Check that disk and restart the node: it rebuilds the file from snapshot and journal"
         )
-        if os.getpid() == self._process:
-            self._on_broken(why)
-        return ScratchError(why)
+        if os.getpid() == self._owner_pid:
+            self._on_broken(message)
+        return ScratchError(message)

@@ -30,12 +30,12 @@ RESIDENT_BYTES = 8 << 20
 BACKLOG_BYTES_MAX = 48 << 20  # If more than this waits for the disk, the log waits too.
 UNWRITTEN_BYTES_MAX = 1 << 30  # Memory limit while a snapshot is loaded and disk writes fail.
 GARBAGE_BYTES_MIN = 128 << 20  # Files are compacted only above this much garbage.
-RECORDS_AT_ONCE = 2_000
+RECORDS_PER_BATCH = 2_000
 RETRY_SECONDS = 10.0
 
 
 # A record whose value is to be written: its function, its position there, and the record.
-_Move = tuple[Function, int, Record]
+_Spill = tuple[Function, int, Record]
 
 
 def _is_resident(value: Value) -> bool:
@@ -46,25 +46,27 @@ def _is_in_sparse_file(value: Value) -> bool:
     return isinstance(value, Spilled) and value.is_in_sparse_file
 
 
-def _moves(row: Function | None, first: int, wanted: Callable[[Value], bool]) -> list[_Move]:
+def _spills_of(
+    row: Function | None, first: int, should_spill: Callable[[Value], bool]
+) -> list[_Spill]:
     if row is None:
         return []
-    places = enumerate(row.records[first:], first)
-    return [(row, place, record) for place, record in places if wanted(record.value)]
+    indexed = enumerate(row.records[first:], first)
+    return [(row, index, record) for index, record in indexed if should_spill(record.value)]
 
 
-def _swap(moves: Sequence[_Move], written: Sequence[Spilled]) -> None:
+def _swap_in_spilled(spills: Sequence[_Spill], written: Sequence[Spilled]) -> None:
     """Replace step results in memory with their spilled copies. The machine may have changed a row
     while its values were written. A record is replaced only if it is still the same object in the
     same place."""
     current, records = None, list[Record]()
-    for (row, place, record), value in zip(moves, written, strict=True):
+    for (row, index, record), value in zip(spills, written, strict=True):
         if row is not current:  # The moves of one row are next to each other.
             if current is not None:
                 current.records = tuple(records)
             current, records = row, [*row.records]
-        if place < len(records) and records[place] is record:
-            records[place] = replace(record, value=value)
+        if index < len(records) and records[index] is record:
+            records[index] = replace(record, value=value)
     if current is not None:
         current.records = tuple(records)
 
@@ -95,21 +97,21 @@ class StepStore:
     def spill_now(self, table: Functions) -> None:
         """Spill values in the calling thread, if enough have accumulated. If the write fails, they
         stay in memory; above UNWRITTEN_BYTES_MAX, this raises OSError."""
-        if table.fresh_bytes < RESIDENT_BYTES:
+        if table.new_large_bytes < RESIDENT_BYTES:
             return
         try:
             self._spill_all(table)
         except OSError as error:
-            if table.fresh_bytes > UNWRITTEN_BYTES_MAX:
-                raise OSError(self._write_fault(error)) from error
+            if table.new_large_bytes > UNWRITTEN_BYTES_MAX:
+                raise OSError(self._write_error_text(error)) from error
             self._note_failure(error)
 
     def _spill_all(self, table: Functions) -> None:
-        moves: list[_Move] = []
-        for job_id, first in table.fresh.items():
-            moves += _moves(table.find(job_id), first, _is_resident)
-        _swap(moves, self._scratch.write([record.value for _, _, record in moves]))
-        table.fresh, table.fresh_bytes = {}, 0
+        spills: list[_Spill] = []
+        for job_id, first in table.new_large_values.items():
+            spills += _spills_of(table.find(job_id), first, _is_resident)
+        _swap_in_spilled(spills, self._scratch.write([record.value for _, _, record in spills]))
+        table.new_large_values, table.new_large_bytes = {}, 0
         self._is_failing = False
 
     # -- the state of a running node -------------------------------------------------------------
@@ -117,13 +119,15 @@ class StepStore:
     def after_entry(self, table: Functions) -> None:
         """Start spilling or compaction if it is due. Call this on the event loop, between
         entries."""
-        if table.fresh_bytes >= BACKLOG_BYTES_MAX and not self._is_failing:
+        if table.new_large_bytes >= BACKLOG_BYTES_MAX and not self._is_failing:
             try:  # A replay can be faster than the disk.
                 self._spill_all(table)
             except OSError as error:
                 self._note_failure(error)
-        if self._task is None and (table.fresh_bytes >= RESIDENT_BYTES or self._has_garbage(table)):
-            self._task = asyncio.get_running_loop().create_task(self._work(table))
+        if self._task is None and (
+            table.new_large_bytes >= RESIDENT_BYTES or self._has_garbage(table)
+        ):
+            self._task = asyncio.get_running_loop().create_task(self._spill_and_compact(table))
 
     def _has_garbage(self, table: Functions) -> bool:
         if table.freed_bytes < GARBAGE_BYTES_MIN // 8:
@@ -133,12 +137,14 @@ class StepStore:
         self._garbage_left = min(self._garbage_left, garbage)
         return garbage * 2 > size and garbage - self._garbage_left >= GARBAGE_BYTES_MIN
 
-    async def _work(self, table: Functions) -> None:
+    async def _spill_and_compact(self, table: Functions) -> None:
         try:
-            if table.fresh_bytes < RESIDENT_BYTES:
-                await self._move(dict.fromkeys(table.by_job, 0), table, _is_in_sparse_file)
+            if table.new_large_bytes < RESIDENT_BYTES:
+                await self._spill_matching(
+                    dict.fromkeys(table.by_job, 0), table, _is_in_sparse_file
+                )
                 self._garbage_left = self._scratch.usage()[1]
-            while table.fresh_bytes >= RESIDENT_BYTES:
+            while table.new_large_bytes >= RESIDENT_BYTES:
                 await self._spill_fresh(table)
         except OSError as error:
             self._note_failure(error)
@@ -147,35 +153,38 @@ class StepStore:
             self._task = None
 
     async def _spill_fresh(self, table: Functions) -> None:
-        fresh, size = table.fresh, table.fresh_bytes
-        table.fresh, table.fresh_bytes = {}, 0
+        fresh, size = table.new_large_values, table.new_large_bytes
+        table.new_large_values, table.new_large_bytes = {}, 0
         try:
-            await self._move(fresh, table, _is_resident)
+            await self._spill_matching(fresh, table, _is_resident)
         except OSError:
-            table.fresh |= dict.fromkeys(fresh, 0)
-            table.fresh_bytes += size
+            table.new_large_values |= dict.fromkeys(fresh, 0)
+            table.new_large_bytes += size
             raise
 
-    async def _move(
-        self, firsts: Mapping[int, int], table: Functions, wanted: Callable[[Value], bool]
+    async def _spill_matching(
+        self,
+        first_index_by_job: Mapping[int, int],
+        table: Functions,
+        should_spill: Callable[[Value], bool],
     ) -> None:
-        moves, seen = list[_Move](), 0
-        for job_id, first in firsts.items():
+        spills, scanned = list[_Spill](), 0
+        for job_id, first in first_index_by_job.items():
             row = table.find(job_id)
-            moves += _moves(row, first, wanted)
-            seen += 1 if row is None else 1 + len(row.records[first:])
-            if seen >= RECORDS_AT_ONCE:
-                await self._write(moves)
-                moves, seen = [], 0
-        await self._write(moves)
+            spills += _spills_of(row, first, should_spill)
+            scanned += 1 if row is None else 1 + len(row.records[first:])
+            if scanned >= RECORDS_PER_BATCH:
+                await self._write(spills)
+                spills, scanned = [], 0
+        await self._write(spills)
 
-    async def _write(self, moves: list[_Move]) -> None:
-        if not moves:
+    async def _write(self, spills: list[_Spill]) -> None:
+        if not spills:
             await asyncio.sleep(0)
             return
-        values = [record.value for _, _, record in moves]
+        values = [record.value for _, _, record in spills]
         written = await asyncio.to_thread(self._scratch.write, values)
-        _swap(moves, written)
+        _swap_in_spilled(spills, written)
         # The thread may still hold both lists, and their values would count as live disk space.
         values.clear()
         written.clear()
@@ -198,11 +207,11 @@ class StepStore:
         if not self._is_failing:
             log.error(
                 "%s. The step results stay in memory meanwhile, and none is lost",
-                self._write_fault(error),
+                self._write_error_text(error),
             )
         self._is_failing = True
 
-    def _write_fault(self, error: OSError) -> str:
+    def _write_error_text(self, error: OSError) -> str:
         where = self._scratch.folder or "the temporary folder"
         return f"Step results cannot be written to {where} ({error}). Free space or check that disk"
 

@@ -40,7 +40,7 @@ UNKNOWN_MS = -DUE_MS_MAX
 INDEX_MASK = SLOTS_PER_LEVEL - 1
 SHIFT_TO_SLOT = 5  # shift is eight times the level, a level is 256 slots
 SHIFT_MASK = 56  # rounds a bit's number down to where its group starts: level * GROUP_BITS
-MOVED_AT_ONCE = 5_000
+CASCADED_PER_YIELD = 5_000
 EXACT_SCAN_TIMERS_MAX = 64  # above this a slot is not searched for its earliest timer
 
 _by_due_ms = attrgetter("due_ms")
@@ -165,7 +165,7 @@ class TimerWheel:
                     due.append(timer)
                 else:
                     self._insert(timer)
-                if count % MOVED_AT_ONCE == 0:
+                if count % CASCADED_PER_YIELD == 0:
                     yield
         self._count -= len(due)
         return due
@@ -188,32 +188,32 @@ class TimerWheel:
                 return self._slot_start_ms(level, index)
         return None
 
-    def next_timers(self, most: int) -> list[Timer]:
+    def next_timers(self, limit: int) -> list[Timer]:
         """Return the timers of the earliest slot by due time, or [] if there are more than
-        `most`."""
+        `limit`."""
         if self._overdue:
-            near = self._overdue
+            earliest = self._overdue
         else:
             level = next((level for level in range(LEVELS) if self._occupied[level]), None)
             if level is None:
                 return []
             index = (self._occupied[level] & -self._occupied[level]).bit_length() - 1
-            near = self._slots[level << GROUP_BITS | index]
-        return sorted(near, key=_by_due_ms) if len(near) <= most else []
+            earliest = self._slots[level << GROUP_BITS | index]
+        return sorted(earliest, key=_by_due_ms) if len(earliest) <= limit else []
 
     def candidates_until(self, until_ms: int) -> list[list[Timer]]:
         """Return, slot by slot and unsorted, all timers due by `until_ms` and possibly some later
         ones."""
-        found = [[*self._overdue]]
+        candidates = [[*self._overdue]]
         for level in range(LEVELS):
-            left = self._occupied[level]
-            while left:
-                index = (left & -left).bit_length() - 1
+            occupied = self._occupied[level]
+            while occupied:
+                index = (occupied & -occupied).bit_length() - 1
                 if self._slot_start_ms(level, index) > until_ms:
-                    return found
-                found.append([*self._slots[level << GROUP_BITS | index]])
-                left &= left - 1
-        return found
+                    return candidates
+                candidates.append([*self._slots[level << GROUP_BITS | index]])
+                occupied &= occupied - 1
+        return candidates
 
     def _insert(self, timer: Timer) -> None:
         """Puts a timer that is due after now into its slot."""
@@ -227,8 +227,8 @@ class TimerWheel:
 
     def _slot_start_ms(self, level: int, index: int) -> int:
         shift = level * GROUP_BITS
-        above = self._now_ms >> (shift + GROUP_BITS) << (shift + GROUP_BITS)
-        return above | index << shift
+        high_bits = self._now_ms >> (shift + GROUP_BITS) << (shift + GROUP_BITS)
+        return high_bits | index << shift
 
     def _take_due_slots(self, now_ms: int, due: list[Timer]) -> dict[Timer, None]:
         """Moves every slot that ends by now_ms to `due`; returns the one that now_ms falls into."""

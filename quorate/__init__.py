@@ -91,7 +91,7 @@ __version__ = "0.2.0"
 aliases.install()
 
 # The module that defines each public name. Names not listed here are in `quorate.errors`.
-_HOME = {
+_DEFINING_MODULES = {
     "Scheduler": "quorate.application.app",
     "Attached": "quorate.attached",
     "attach": "quorate.attached",
@@ -133,8 +133,8 @@ def __getattr__(name: str) -> Any:
         if module := sys.modules.get(aliases.current_name(f"quorate.{name}")):
             return module  # A loaded submodule, under its old name.
         raise AttributeError(f"module 'quorate' has no attribute {name!r}")
-    home = _HOME.get(name, "quorate.errors")
-    value = getattr(importlib.import_module(home), name)
+    module_name = _DEFINING_MODULES.get(name, "quorate.errors")
+    value = getattr(importlib.import_module(module_name), name)
     globals()[name] = value
     return value
 

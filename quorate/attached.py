@@ -35,11 +35,11 @@ class Attached:
     def __init__(self, payload: Any = None) -> None:
         """Reads the job from the environment. `payload` is used only when the program runs outside
         a job."""
-        self._mark = os.environ.get("QUORATE_MARK", "")
+        self._marker = os.environ.get("QUORATE_MARK", "")
         self._lock = threading.Lock()
         self._report_count = 0
-        self._result_sum: int | None = None
-        self.is_attached = bool(self._mark)
+        self._result_checksum: int | None = None
+        self.is_attached = bool(self._marker)
         self.id = os.environ.get("QUORATE_JOB_ID", "")
         self.attempt = int(os.environ.get("QUORATE_ATTEMPT") or 1)
         self.name = os.environ.get("QUORATE_TASK", "")
@@ -49,9 +49,9 @@ class Attached:
         self.nominal_at = os.environ.get("QUORATE_NOMINAL_AT")
         self.interval_start = os.environ.get("QUORATE_INTERVAL_START")
         self.interval_end = os.environ.get("QUORATE_INTERVAL_END")
-        self.metadata: dict[str, str] = _read("QUORATE_METADATA") or {}
-        self.payload = _read("QUORATE_PAYLOAD") if self.is_attached else payload
-        self.last_checkpoint = _read("QUORATE_CHECKPOINT")
+        self.metadata: dict[str, str] = _read_json_variable("QUORATE_METADATA") or {}
+        self.payload = _read_json_variable("QUORATE_PAYLOAD") if self.is_attached else payload
+        self.last_checkpoint = _read_json_variable("QUORATE_CHECKPOINT")
 
     def progress(self, fraction: float | None = None, message: str | None = None) -> None:
         """Reports the job's progress as a fraction from 0 to 1, with an optional message."""
@@ -72,12 +72,12 @@ class Attached:
         0."""
         self.say("result", value)
 
-    def _close(self, pid: int) -> None:
+    def _report_checksum(self, pid: int) -> None:
         """Reports the checksum of the result when the program exits, so that the worker can detect
         a result that the engine's log has lost."""
         if pid == os.getpid():  # A forked child inherits the exit handler.
             with suppress(OSError, ValueError):  # The program may have closed its output.
-                self.say("closed", self._result_sum)
+                self.say("closed", self._result_checksum)
 
     def fail(self, message: str, retry: bool | float = True) -> None:
         """Fails the attempt and exits the program.
@@ -108,16 +108,16 @@ class Attached:
         text = json.dumps(
             {what: value}, allow_nan=False
         )  # Raises for invalid JSON outside a job, too.
-        if not self._mark:
+        if not self._marker:
             return
         sys.stdout.flush()
         with self._lock:
             if what == "result":
-                if self._result_sum is None:
-                    atexit.register(self._close, os.getpid())
-                self._result_sum = zlib.crc32(text.encode("ascii"))
+                if self._result_checksum is None:
+                    atexit.register(self._report_checksum, os.getpid())
+                self._result_checksum = zlib.crc32(text.encode("ascii"))
             self._report_count += 1
-            head = f"{self._mark}{os.getpid():x}-{self._report_count:x}"
+            head = f"{self._marker}{os.getpid():x}-{self._report_count:x}"
             size = LINE_BYTES_MAX - len(head)
             for start in range(0, len(text), size):
                 end = "." if start + size >= len(text) else "+"
@@ -126,7 +126,7 @@ class Attached:
                     line = line[os.write(OUTPUT, line) :]
 
 
-def _read(name: str) -> Any:
+def _read_json_variable(name: str) -> Any:
     """Reads a JSON value that is split over numbered variables, as Linux limits each to 128 KiB."""
     parts: list[str] = []
     while (part := os.environ.get(f"{name}_{len(parts)}")) is not None:

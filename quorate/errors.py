@@ -303,12 +303,12 @@ class RetryLater(QuorateError):
     code = "retry_later"
 
     def __init__(self, seconds: Duration | None = None, reason: str = "") -> None:
-        after = 60.0 if seconds is None else pause_seconds(seconds)
-        if isnan(after):
+        delay = 60.0 if seconds is None else pause_seconds(seconds)
+        if isnan(delay):
             raise ValueError("the delay of RetryLater must be a number of seconds, not nan")
-        after = min(max(after, 0.0), RETRY_LATER_SECONDS_MAX)
-        super().__init__(reason or f"runs again in {after:g} s")
-        self.retry_after_seconds = after
+        delay = min(max(delay, 0.0), RETRY_LATER_SECONDS_MAX)
+        super().__init__(reason or f"runs again in {delay:g} s")
+        self.retry_after_seconds = delay
 
 
 class BeginAgain(NonRetryable):
@@ -376,7 +376,7 @@ _BY_STATUS: dict[int, type[QuorateError]] = {
     503: Unavailable,
 }
 # The SDK calls only routes that its own release has, so these codes indicate an older node.
-_OLDER_NODE = ("not_found", "method_not_allowed")
+_OLDER_NODE_CODES = ("not_found", "method_not_allowed")
 
 
 def error_from_problem(
@@ -385,7 +385,7 @@ def error_from_problem(
     """Return the exception for one problem document (or for one entry of a batch's `errors`)."""
     code = str(problem.get("code") or f"http_{status}")
     message = str(problem.get("detail") or problem.get("title") or code)
-    if code in _OLDER_NODE:
+    if code in _OLDER_NODE_CODES:
         message = (
             "the node or its leader runs an older release that lacks this feature: upgrade "
             f"it ({message})"
@@ -414,5 +414,5 @@ def error_from_problem(
             entries=entries if isinstance(entries, int) else 0,
             is_passing=bool(retry_after),
         )
-    kind = _BY_CODE.get(code) or _BY_STATUS.get(status, QuorateError)
-    return kind(message, code=code, status=status)
+    error_class = _BY_CODE.get(code) or _BY_STATUS.get(status, QuorateError)
+    return error_class(message, code=code, status=status)

@@ -205,7 +205,7 @@ def add_command(name: str, help: str, target: str) -> None:
     `target` names a function that takes an `argparse.ArgumentParser`. The function declares the
     options and calls `parser.set_defaults(run=...)` with a function that takes the parsed
     arguments and returns the exit code."""
-    entry = CommandEntry(help, _checked(target))
+    entry = CommandEntry(help, _check_target(target))
     if _commands.setdefault(name, entry) != entry:
         raise ExtensionError(f"Two extensions add the command {name!r}. Rename one of them.")
 
@@ -215,7 +215,7 @@ def add_task(target: str) -> None:
 
     `target` names a function that is decorated with `@app.task()`. A task of the same name in the
     worker's own application replaces it."""
-    if _checked(target) not in _tasks:
+    if _check_target(target) not in _tasks:
         _tasks.append(target)
 
 
@@ -226,7 +226,7 @@ def add_executor(name: str, target: str) -> None:
     `target` names a subclass of `Executor`. Each worker creates one instance, and passes its
     `Tools` to the constructor. A task of the same name in the worker's own application replaces
     the executor."""
-    if _executors.setdefault(name, _checked(target)) != target:
+    if _executors.setdefault(name, _check_target(target)) != target:
         raise ExtensionError(f"Two extensions add the executor {name!r}. Rename one of them.")
 
 
@@ -276,7 +276,7 @@ def load_added(target: str) -> Any:
         ) from error
 
 
-def _checked(target: str) -> str:
+def _check_target(target: str) -> str:
     module, _, attribute = target.partition(":")
     if not all(part.isidentifier() for part in (*module.split("."), attribute)):
         raise ExtensionError(f'The target {target!r} must have the form "package.module:name".')

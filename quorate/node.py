@@ -26,29 +26,35 @@ HOME = Path(__file__).parent.parent / "cluster" / "__init__.py"
 
 def _load() -> None:
     """Imports the server package, even if the program has its own module named `cluster`."""
-    theirs = sys.modules.get("cluster")
-    spec = theirs.__spec__ if theirs is not None else importlib.util.find_spec("cluster")
-    origin = getattr(spec, "origin", None) or getattr(theirs, "__file__", None)
+    existing_module = sys.modules.get("cluster")
+    spec = (
+        existing_module.__spec__
+        if existing_module is not None
+        else importlib.util.find_spec("cluster")
+    )
+    origin = getattr(spec, "origin", None) or getattr(existing_module, "__file__", None)
     if not HOME.exists() or (origin is not None and HOME.samefile(origin)):
         importlib.import_module("cluster.node")
         return
-    if getattr(theirs, "__path__", None) or getattr(spec, "submodule_search_locations", None):
+    if getattr(existing_module, "__path__", None) or getattr(
+        spec, "submodule_search_locations", None
+    ):
         raise ImportError(
             f"this program has a package named 'cluster' of its own ({origin}), and so has "
             "Quorate's server: rename yours, or run the node as its own process (quorate node)"
         )
-    ours = importlib.util.spec_from_file_location(
+    server_spec = importlib.util.spec_from_file_location(
         "cluster", HOME, submodule_search_locations=[str(HOME.parent)]
     )
-    assert ours is not None and ours.loader is not None
-    package: ModuleType = importlib.util.module_from_spec(ours)
+    assert server_spec is not None and server_spec.loader is not None
+    package: ModuleType = importlib.util.module_from_spec(server_spec)
     sys.modules["cluster"] = package
     try:
-        ours.loader.exec_module(package)
+        server_spec.loader.exec_module(package)
         importlib.import_module("cluster.node")  # This imports everything that a node needs.
     finally:
-        if theirs is not None:
-            sys.modules["cluster"] = theirs
+        if existing_module is not None:
+            sys.modules["cluster"] = existing_module
         else:
             del sys.modules["cluster"]
 

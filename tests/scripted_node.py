@@ -248,7 +248,7 @@ class ScriptedNode(SingleNode):
     def lead(self) -> None:
         """Wins an election, and commits the entry that opens the epoch."""
         if self.log.others:
-            self.clock.guard.is_vouched = True  # Scripted peers cannot confirm the clock.
+            self.clock.guard.has_majority_agreed = True  # Scripted peers cannot confirm the clock.
         held, self.log.held = self.log.held, True
         self.log.become(Role.LEADER)
         self.log.release()

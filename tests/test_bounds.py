@@ -55,7 +55,7 @@ PAIRS = {
         frame_codec.REGISTER_BYTES_MAX,
     ),
     "an output that the cluster looks into": (
-        output_limits.PASSED_ON_BYTES_MAX,
+        output_limits.CONSUMED_OUTPUT_BYTES_MAX,
         large_output_store.OUTPUT_BYTES_MAX,
     ),
     "one log": (context.LOG_BYTES_MAX, frame_codec.LOG_CHARACTERS_MAX),

@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 
 from cluster.backup.layout_and_retention import BackupFolder
-from cluster.backup.log_archive import KeptLog, read_entries
+from cluster.backup.log_archive import LogArchiveWriter, read_entries
 from cluster.backup.object_store import Store
 from cluster.history import corruption_recovery as damage
 from cluster.history.sqlite_store import Store as HistoryStore
@@ -109,7 +109,7 @@ def test_the_key_of_an_authority_is_there(disk: Disk, tmp_path: Path) -> None:
 
 
 def test_kept_log_is_there_in_the_first_folder_of_a_cluster(disk: Disk, tmp_path: Path) -> None:
-    kept = KeptLog(tmp_path / "backups" / "c1", "0" * 16)
+    kept = LogArchiveWriter(tmp_path / "backups" / "c1", "0" * 16)
     kept.append([(5, 1, b"entry")])
     (path,) = (tmp_path / "backups" / "c1").iterdir()
     left = disk.left_of(path, tmp_path)
@@ -140,7 +140,7 @@ def test_a_damaged_chunk_is_on_disk_before_the_history_lets_go_of_it(
         "INSERT INTO chunk (id, band, first_id, last_id, finished_ms, statuses, rows, first_index,"
         " last_index) VALUES (7, 0, 1, 1, 5, 1, x'00ff', 3, 4)"
     )
-    damage.take_out(store.db, tmp_path / "history.sqlite", 7)
+    damage.quarantine_chunk(store.db, tmp_path / "history.sqlite", 7)
     store.close()
     aside = tmp_path / "history.sqlite.damaged-chunk-7"
     assert disk.left_of(aside, tmp_path) == b"\x00\xff"

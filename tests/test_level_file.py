@@ -7,17 +7,17 @@ from pathlib import Path
 import pytest
 
 from cluster.feature_level_file import FILE, LevelError, LevelFile
-from cluster.machine.feature_level_support import Support
+from cluster.machine.feature_level_support import LevelSupport
 
 
 def test_a_folder_remembers_its_level(tmp_path: Path) -> None:
     mark = LevelFile(tmp_path, 4)
     mark.read(joins=False)
-    mark.reached(3)
-    mark.reached(2)
+    mark.record_level(3)
+    mark.record_level(2)
     again = LevelFile(tmp_path, 5)
     again.read(joins=False)
-    assert again.support(0) == Support(5, born=4)
+    assert again.support(0) == LevelSupport(5, born=4)
     with pytest.raises(LevelError, match=r"cannot start on .*: the data is at feature level 3, "):
         LevelFile(tmp_path, 2).read(joins=False)
 
@@ -28,7 +28,7 @@ def test_only_a_new_folder_of_a_new_cluster_is_born(tmp_path: Path, was: str) ->
         (tmp_path / "journal").mkdir()
     mark = LevelFile(tmp_path, 4)
     mark.read(joins=was == "joining")
-    assert mark.support(3) == Support(4, held=3, born=0)
+    assert mark.support(3) == LevelSupport(4, held=3, born=0)
     mark.write()
     again = LevelFile(tmp_path, 4)
     again.read(joins=False)
@@ -45,7 +45,7 @@ def test_a_note_that_cannot_be_written_does_not_stop_the_node(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     mark = LevelFile(tmp_path / "nowhere", 4)
-    mark.reached(3)
+    mark.record_level(3)
     assert "cannot be written" in caplog.text
 
 
@@ -53,7 +53,7 @@ def test_a_flipped_bit_is_told_from_a_later_level(tmp_path: Path) -> None:
     """Whichever it is: the note is read as it was written, or its file is named with the cure."""
     mark = LevelFile(tmp_path, 5)
     mark.read(joins=False)
-    mark.reached(5)
+    mark.record_level(5)
     path = tmp_path / FILE
     written = path.read_bytes()
     for bit in range(len(written) * 8):
@@ -66,7 +66,7 @@ def test_a_flipped_bit_is_told_from_a_later_level(tmp_path: Path) -> None:
         except LevelError as error:
             assert str(path) in str(error) and "move it away" in str(error)
         else:
-            assert (again._note.level, again.support(0).born) == (5, 5)
+            assert (again._contents.level, again.support(0).born) == (5, 5)
 
 
 def test_a_note_without_a_sum_is_read_and_doubted(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from cluster import Node, Settings
 from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE, LOCK_FILE, DataFolder
 from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.members.data_folder_identity import encode_identity, new_identity
-from cluster.preflight import NodeStartError, require_free
+from cluster.preflight import NodeStartError, require_free_address
 from quorate.testing import free_port
 
 
@@ -100,6 +100,6 @@ async def test_a_store_that_nothing_installed_knows_is_refused_in_one_line(tmp_p
 )
 def test_the_advice_for_an_address_fits_the_error(error: OSError, advice: str) -> None:
     with patch("socket.getaddrinfo", side_effect=error), pytest.raises(NodeStartError) as caught:
-        require_free("127.0.0.1:1", "http")
+        require_free_address("127.0.0.1:1", "http")
     assert advice in str(caught.value)
     assert ("stop what uses" in str(caught.value)) == (error.errno == errno.EADDRINUSE)

@@ -23,7 +23,7 @@ from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.step_journal import CLEAN_UP, AdvanceFunctions, Record, Save
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
-from cluster.machine.jobs.ending.failed_attempts import cancelled_for
+from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo import log as undo_log
@@ -163,7 +163,7 @@ async def test_cancelled_functions_come_back_with_their_results_as_far_as_undo_h
     (undo_id,) = log.entries
     replicas.tell(c.CancelJobs([*JOBS], undo_id=undo_id))
     await replicas.settle()
-    for page in log.open_pages(undo_id):
+    for page in log.restorable_pages(undo_id):
         replicas.tell(Undo(undo_id, page.number))
     await replicas.settle()
     entry, back = log.entries[undo_id], replicas.state.tables.functions.by_job
@@ -228,7 +228,7 @@ async def test_the_machine_reads_a_long_reason_for_a_cancellation_back(tmp_path:
     replicas.save()
     await replicas.settle()
     assert isinstance(replicas.state.tables.functions.by_job[1].records[1].value, Spilled)
-    assert cancelled_for(replicas.state, replicas.state.tables.jobs.rows_of([1])[0]) == reason
+    assert cancellation_reason(replicas.state, replicas.state.tables.jobs.rows_of([1])[0]) == reason
 
 
 async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
@@ -254,9 +254,9 @@ async def test_turns_pass_on_and_end_before_the_limits_of_the_machine(
     replicas = Replicas(tmp_path)
     replicas.save(21_000)
     room = StepCapacity(lambda: replicas.state, Settings(step_results_max_mb=1))
-    assert room.pause_seconds(2, takes_turn=False) > 0
+    assert room.pause_seconds(2, takes_permit=False) > 0
     assert (room.pause_seconds(1), room.pause_seconds(2) > 0) == (0, True)
-    monkeypatch.setattr("cluster.actors.step_backpressure.TURN_MS", 0)
+    monkeypatch.setattr("cluster.actors.step_backpressure.PERMIT_IDLE_MS", 0)
     assert room.pause_seconds(2) == 0
     for limit in ("BYTES_MAX", "LARGE_BYTES_MAX"):
         with monkeypatch.context() as patch:

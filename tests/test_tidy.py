@@ -13,7 +13,7 @@ from importlib.util import resolve_name
 from itertools import chain
 from pathlib import Path
 
-import make_places
+import make_route_locations
 import pytest
 from code_rules import (
     DETERMINISTIC,
@@ -277,8 +277,8 @@ def test_forbidden_imports_are_found(tmp_path: Path) -> None:
 
 
 def test_handlers_are_found_where_they_are() -> None:
-    """After a change of a path: PYTHONPATH=. python tests/api/make_places.py"""
-    assert make_places.TARGET.read_text(encoding="utf-8") == make_places.text()
+    """After a change of a path: PYTHONPATH=. python tests/api/make_route_locations.py"""
+    assert make_route_locations.TARGET.read_text(encoding="utf-8") == make_route_locations.text()
 
 
 def test_code_calls_are_found() -> None:

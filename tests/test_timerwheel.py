@@ -8,7 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from cluster.timerwheel import DUE_MS_MAX, EXACT_SCAN_TIMERS_MAX, MOVED_AT_ONCE, Timer, TimerWheel
+from cluster.timerwheel import (
+    CASCADED_PER_YIELD,
+    DUE_MS_MAX,
+    EXACT_SCAN_TIMERS_MAX,
+    Timer,
+    TimerWheel,
+)
 from tests import nightly
 
 DAY_MS = 86_400_000
@@ -220,7 +226,7 @@ def test_a_crowded_slot_answers_with_its_start_and_an_advance_refines_it() -> No
 
 
 def test_thousands_of_timers_are_moved_closer_in_steps() -> None:
-    wheel, count = TimerWheel(0), 3 * MOVED_AT_ONCE
+    wheel, count = TimerWheel(0), 3 * CASCADED_PER_YIELD
     for n in range(count):
         wheel.insert(70_000 + n % 1_000, n)
     assert len([*wheel.advance_in_steps(69_000)]) == 3

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from cluster.clock import SystemClock
 from cluster.consensus import ConsensusConfig
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import Batch, JobGroup, SubmitJobs, encode_batch
 from cluster.machine.shared_value_types import JobSpec
 from cluster.raft_state import RaftState
@@ -25,9 +25,9 @@ async def test_the_next_entry_may_begin_before_a_waiter_has_his_turn() -> None:
     next(first)
     waiter = asyncio.create_task(raft.between_entries())
     await asyncio.sleep(0)
-    at_once(first)
+    run_to_end(first)
     next(second)
     await asyncio.sleep(0)
     assert not waiter.done()
-    at_once(second)
+    run_to_end(second)
     await waiter

@@ -7,9 +7,9 @@ from pathlib import Path
 from bench.harness import batch_body
 from bench.micro.replay import BATCH, NOW_MS, PAYLOAD
 from bench.micro.timing import Step, Work
-from cluster.api.jobs.many.batch_body import Read, decode_batch
+from cluster.api.jobs.many.batch_body import DecodedBatch, decode_batch
 from cluster.api.jobs.request_to_job_groups import group_jobs
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.settings import Settings
 from quorate.wire.many_jobs import COMPACT_BATCH_PREFIX
 
@@ -34,7 +34,7 @@ def _reading_alike(jobs: int) -> Work:
     payloads, settings = b",".join([PAYLOAD] * BATCH), Settings()
     body = b'%b{"name":"noop"},"payloads":[%b]}' % (COMPACT_BATCH_PREFIX, payloads)
     return lambda: [
-        at_once(group_jobs(_decode(body), NOW_MS, settings)) for _ in range(jobs // BATCH)
+        run_to_end(group_jobs(_decode(body), NOW_MS, settings)) for _ in range(jobs // BATCH)
     ]
 
 
@@ -42,8 +42,8 @@ def _grouping(jobs: int, names: list[str]) -> Work:
     """Of a batch whose jobs take these names in turn."""
     bodies, settings = [batch_body(BATCH // len(names), name) for name in names], Settings()
     batches = [[item for body in bodies for item in _decode(body)] for _ in range(jobs // BATCH)]
-    return lambda: [at_once(group_jobs(items, NOW_MS, settings)) for items in batches]
+    return lambda: [run_to_end(group_jobs(items, NOW_MS, settings)) for items in batches]
 
 
-def _decode(body: bytes) -> Read:
-    return at_once(decode_batch(body, "application/json", len(body)))[0]
+def _decode(body: bytes) -> DecodedBatch:
+    return run_to_end(decode_batch(body, "application/json", len(body)))[0]

@@ -92,8 +92,8 @@ def _compare(peers: Sequence[Peer], left_out: dict[str, str], arguments: argpars
     states, failed = [_state(folder)], dict[str, str]()
     rounds: list[dict[tuple[str, str], Figures]] = [{} for _ in range(arguments.rounds)]
     for number in range(1, len(rounds) + 1):
-        for peer in (peer for peer in peers if peer.takes_turns or number == 1):
-            filled = [rounds[number - 1]] if peer.takes_turns else rounds
+        for peer in (peer for peer in peers if peer.takes_permits or number == 1):
+            filled = [rounds[number - 1]] if peer.takes_permits else rounds
             turn, began = f"{peer.name}, {peer.workload}, round {number}", time.monotonic()
             try:
                 figures = _one(peer, plan, len(filled), folder, arguments.keep)

@@ -51,7 +51,7 @@ class Peer:
         return not self.packages
 
     @property
-    def takes_turns(self) -> bool:
+    def takes_permits(self) -> bool:
         """Whether it is started anew in each round. The others run all their rounds back to back
         after one start, which saves minutes but makes their figures more sensitive to drift."""
         return self.is_quorate or (self.name in CLOSEST and self.workload != BATCHES)

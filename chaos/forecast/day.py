@@ -18,7 +18,7 @@ from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.pruning_and_merging import Maintenance
 from cluster.history.sqlite_store import Store
 from cluster.insight.forecast.child_job_discovery import live_runs
-from cluster.insight.forecast.forked_forecast_runner import HistoryInput, read_past
+from cluster.insight.forecast.forked_forecast_runner import HistoryInput, read_history_input
 from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.limits.table import SetLimit
@@ -122,14 +122,16 @@ class Day:
         ended, self._finished, self._rows = FinishedBatch.of(self._finished), [], 0
         crews = self.node.history.worker_counts
         self._store.write(ended, index, durable=False, complete_to=index, also=(crews.write,))
-        crews.written()
+        crews.on_committed()
 
     def past(self) -> HistoryInput:
         """What the history would tell a forecast now."""
         self._write(self.node.raft.applied_index)
         while self._upkeep.step():
             pass
-        return read_past(self._store, self.node.raft.now_ms, live_runs(self.node.raft.state))
+        return read_history_input(
+            self._store, self.node.raft.now_ms, live_runs(self.node.raft.state)
+        )
 
     def close(self) -> None:
         self._upkeep.close()

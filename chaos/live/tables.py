@@ -92,14 +92,14 @@ def plant(mutant: str) -> None:
     """The cursor commits before its rows, as in a load that keeps it elsewhere."""
     if mutant != "cursor-apart":
         return
-    hold = writing.Target._hold
+    hold = writing.Target._check_holder
 
     def apart(target: Any, progress: Any) -> None:
         hold(target, progress)
         target.store.commit()
         target.store.begin()
 
-    writing.Target._hold = apart  # type: ignore[method-assign]
+    writing.Target._check_holder = apart  # type: ignore[method-assign]
 
 
 def attempt(source: str, target: str, rows: int, batch: int, mutant: str) -> None:

@@ -294,7 +294,7 @@ class Agreement(Checker):
             return []
         if not connection.is_healthy or not worker.is_well:
             return []
-        assigned = leader.registry.held(worker.worker_id)
+        assigned = leader.registry.held_attempts(worker.worker_id)
         lost = [
             k for k in assigned.items() if k not in worker.running and k not in worker.results.held
         ]

@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from chaos.sim.checkers import INVARIANTS_EVERY, Checker
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
-from cluster.actors.schedules.launch_fast_path import PromptLauncher
+from cluster.actors.schedules.launch_fast_path import FastPathLauncher
 from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.api.http.fast_result_waits import JobLongPolls
 from cluster.api.jobs.validated_options_cache import ValidatedOptionsCache
@@ -62,7 +62,7 @@ PATHS: dict[str, dict[str, Probe]] = {
         "assign next jobs": (ImmediateDispatch, "assign_successors", bool),
         "assign runs": (ImmediateDispatch, "assign_scheduled_run", bool),
     },
-    "schedule launch": {"launch promptly": (PromptLauncher, "_decided", bool)},
+    "schedule launch": {"launch promptly": (FastPathLauncher, "_decided", bool)},
     "fast connections": {
         "submit": (Acceptor, "try_submit", bool),
         "wait": (JobLongPolls, "try_wait", bool),
@@ -193,7 +193,7 @@ class _NodeTwin:
 
     def _copy(self, state: State) -> None:
         copy = snapshot.load(snapshot.dump(state))
-        copy.own_folder = state.own_folder
+        copy.data_folder = state.data_folder
         self._twin = Twin(copy, self._raft._fast_paths, self._fail)
 
     def _on_effects(self, effects: Effects, index: int) -> None:

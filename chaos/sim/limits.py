@@ -25,7 +25,12 @@ from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Limit, SetLimit, Subject, rate_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import PARTS, RESOURCE, ResourceReservations, Wants
+from cluster.machine.workers.job_requirements import (
+    AMOUNT_SCALE,
+    RESOURCE_PREFIX,
+    ResourceReservations,
+    Wants,
+)
 
 if TYPE_CHECKING:
     from chaos.sim.snapshot_storage import SimNode
@@ -33,8 +38,8 @@ if TYPE_CHECKING:
 
 CUSTOMERS = ("c1", "c2", "c3")
 GPUS = 2
-LABELS = {RESOURCE + "gpu": str(GPUS)}  # of every worker
-WANTS = (None, None, *(Wants((("gpu", amount * PARTS),)) for amount in (1, GPUS)))
+LABELS = {RESOURCE_PREFIX + "gpu": str(GPUS)}  # of every worker
+WANTS = (None, None, *(Wants((("gpu", amount * AMOUNT_SCALE),)) for amount in (1, GPUS)))
 
 
 class KeyedClient(SimClient):
@@ -125,7 +130,7 @@ class LimitsKept(Checker):
         for worker in state.tables.workers.values():
             wanted = [state.tables.job_keys.wants(job_id) for job_id in worker.running]
             taken = sum(amount for wants in wanted if wants for _, amount in wants.resources)
-            if taken > GPUS * PARTS:
+            if taken > GPUS * AMOUNT_SCALE:
                 self._world.fail(f"worker {worker.id} gives {taken} of its GPUs at {index}")
 
     def _look_at_breakers(self, state: State, effects: Effects, index: int) -> None:

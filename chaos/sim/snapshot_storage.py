@@ -18,7 +18,7 @@ from cluster.consensus import ConsensusConfig
 from cluster.history import FinishedJob, History
 from cluster.history.hourly_and_daily_totals import Key, Total
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, Support
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.raft_state import RaftState
 from quorate.testing.simulation.consensus import SimConsensus
 from quorate.testing.simulation.node import LedgerStorage, RightClock, SimulatedNode
@@ -55,14 +55,14 @@ class SnapshotStorage(LedgerStorage):
         self.gaps: list[tuple[int, int]] = []  # The entries that installed snapshots have skipped.
 
     def make_raft(
-        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: LevelSupport
     ) -> RaftState:
         make: Any = partial(SimConsensus, self.ledger, fail=self._fail)
         if (rollout := self._rollout) is None:
             raft = RaftState(config, clock, own_http, make, support, HIGHEST_LEVEL)
             raft.state.tables.order_idle_queues()  # as raising the level would have done
             return raft
-        support = Support(rollout.releases[self.node.id])
+        support = LevelSupport(rollout.releases[self.node.id])
         meta = {"http": own_http, **support.meta()}
         config = replace(config, meta=meta, on_fatal=self._refuse)
         return JudgedState(rollout, self.node, config, clock, own_http, make, support)
@@ -73,7 +73,9 @@ class SnapshotStorage(LedgerStorage):
     def open(self) -> None:
         node, guard_ms = self.node, self._guard_ms
         node.clock = GuardedClock(node.wall, guard_ms) if guard_ms else RightClock(node.wall)
-        node.clock.guard.is_vouched = True  # A new leader cannot compare clocks with its peers.
+        node.clock.guard.has_majority_agreed = (
+            True  # A new leader cannot compare clocks with its peers.
+        )
         node._on_give_up = lambda actor: self._fail(f"{actor} gave up")  # type: ignore[method-assign]
         super().open()
         self._next_snapshot = (self.snapshot[0] if self.snapshot else 0) + SNAPSHOT_ENTRIES

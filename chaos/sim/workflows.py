@@ -27,7 +27,7 @@ from cluster.machine.workflows.commands import (
     Wait,
 )
 from cluster.machine.workflows.step_readiness import Verdict, judge_with_nesting
-from cluster.machine.workflows.which_failures_are_handled import NOT_NEEDED, unhandled
+from cluster.machine.workflows.which_failures_are_handled import NOT_NEEDED, unhandled_failures
 
 if TYPE_CHECKING:
     from chaos.sim.snapshot_storage import SimNode
@@ -248,7 +248,7 @@ class Flows(Checker):
                     self._check(leader.raft.state.level, workflow_id, flows[workflow_id], graph)
 
     def _check(self, level: int, workflow_id: int, flow: Workflow, graph: Graph) -> None:
-        has_failed = bool(unhandled(flow, graph))
+        has_failed = bool(unhandled_failures(flow, graph))
         if has_failed != (flow.state == lifecycle.FAILED) or has_failed < flow.undoes:
             self._world.fail(f"workflow {workflow_id}: {lifecycle.STATUS[flow.state]}")
         for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):

@@ -27,7 +27,7 @@ class Actor:
 
     def __init__(self) -> None:
         self._mailbox: deque[Any] = deque()
-        self._waiting: asyncio.Future[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
         self._active = False  # from `on_start` to `on_stop`
         self._timer: asyncio.TimerHandle | None = None
 
@@ -36,8 +36,8 @@ class Actor:
         if len(self._mailbox) >= self.mailbox_max:
             return False
         self._mailbox.append(message)
-        if self._waiting is not None and not self._waiting.done():
-            self._waiting.set_result(None)
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
         return True
 
     @property
@@ -49,7 +49,7 @@ class Actor:
         """Schedule one call after `delay_s`. Stopping the actor cancels the call."""
         self._timer = asyncio.get_running_loop().call_later(delay_s, call, *args)
 
-    def _cancel_call(self) -> None:
+    def _cancel_timer(self) -> None:
         """Cancel the call that `_call_in` scheduled last."""
         if self._timer is not None:
             self._timer.cancel()
@@ -77,10 +77,10 @@ class Actor:
                     handled += 1
                     if handled % MESSAGES_PER_TURN == 0:
                         await asyncio.sleep(0)
-                self._waiting = asyncio.get_running_loop().create_future()
-                await self._waiting
+                self._wakeup = asyncio.get_running_loop().create_future()
+                await self._wakeup
         finally:
-            self._waiting = None
+            self._wakeup = None
             self._active = False
-            self._cancel_call()
+            self._cancel_timer()
             await self.on_stop()

@@ -27,5 +27,5 @@ async def run_in_daemon_thread(work: Callable[[], T]) -> T:
         except BaseException as error:  # Re-raised in the caller.
             future.set_exception(error)
 
-    threading.Thread(target=run, name="apart", daemon=True).start()
+    threading.Thread(target=run, name="daemon-call", daemon=True).start()
     return await asyncio.wrap_future(future)

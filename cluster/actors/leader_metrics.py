@@ -49,15 +49,15 @@ class LeaderMetrics:
         self._ready = ready
         self._now_ms = now_ms
         self._folder = folder
-        self._ended: Counter[tuple[str, str, int]] = Counter()
+        self._ended_counts: Counter[tuple[str, str, int]] = Counter()
         self._tasks: set[tuple[str, str]] = set()
 
     def feed(self, effects: Effects) -> None:
         if effects.jobs_finished and self._leads():
             for (task, state), count in ended_by_task(effects).items():
-                self._ended[*self._known(task), state] += count
+                self._ended_counts[*self._bounded_labels(task), state] += count
 
-    def _known(self, task: tuple[str, str]) -> tuple[str, str]:
+    def _bounded_labels(self, task: tuple[str, str]) -> tuple[str, str]:
         if task not in self._tasks:
             if len(self._tasks) >= TASKS_MAX:
                 return "", ""
@@ -65,13 +65,18 @@ class LeaderMetrics:
         return task
 
     def take(self) -> Writer:
-        ended, now_ms = dict(self._ended), self._now_ms()
+        ended, now_ms = dict(self._ended_counts), self._now_ms()
         if not self._leads():
-            return lambda: [_ended(ended), self._free()]
+            return lambda: [_ended_metric(ended), self._disk_free_metric()]
         due, succeeded = self._ready.oldest(), views.last_successes(self._state())
-        return lambda: [_ended(ended), self._free(), _ages(due(), now_ms), *_successes(succeeded())]
+        return lambda: [
+            _ended_metric(ended),
+            self._disk_free_metric(),
+            _oldest_ready_metric(due(), now_ms),
+            *_success_metrics(succeeded()),
+        ]
 
-    def _free(self) -> Metric:
+    def _disk_free_metric(self) -> Metric:
         """Return the free disk space. This runs in a thread, so a hung disk blocks only the
         scrape."""
         free = shutil.disk_usage(self._folder).free
@@ -80,7 +85,7 @@ class LeaderMetrics:
         )
 
 
-def _ended(counts: dict[tuple[str, str, int], int]) -> Metric:
+def _ended_metric(counts: dict[tuple[str, str, int], int]) -> Metric:
     family = counter(
         "quorate_jobs_ended",
         "Jobs that reached a final state while this node was the leader",
@@ -91,7 +96,7 @@ def _ended(counts: dict[tuple[str, str, int], int]) -> Metric:
     return family
 
 
-def _ages(due_ms: dict[str, int], now_ms: int) -> Metric:
+def _oldest_ready_metric(due_ms: dict[str, int], now_ms: int) -> Metric:
     family = gauge(
         "quorate_oldest_ready_seconds",
         "How long the oldest ready job of the queue has been due",
@@ -102,7 +107,7 @@ def _ages(due_ms: dict[str, int], now_ms: int) -> Metric:
     return family
 
 
-def _successes(times: dict[str, tuple[int, int]]) -> list[Metric]:
+def _success_metrics(times: dict[str, tuple[int, int]]) -> list[Metric]:
     succeeded = gauge(
         "quorate_schedule_last_success_timestamp_seconds",
         "When a run of the schedule last succeeded, or 0 if no success is recorded",

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
     from cluster.actors.workers.long_polls import PollingWorkers
     from cluster.actors.workers.registry import WorkerRegistry
-    from cluster.backup.node_interface import Source
+    from cluster.backup.node_interface import BackupSource
     from cluster.clock import Clock
     from cluster.history import History
     from cluster.projections.metrics import Metrics
@@ -70,9 +70,9 @@ class Backlogs:
     def refresh(self, state: State, clock: Clock) -> None:
         """Start a background scan, unless the last scan was too recent."""
         if self._scan_task is None and clock.monotonic_ms() >= self._due_ms:
-            self._scan_task = asyncio.create_task(self._find(state, clock))
+            self._scan_task = asyncio.create_task(self._scan(state, clock))
 
-    async def _find(self, state: State, clock: Clock) -> None:
+    async def _scan(self, state: State, clock: Clock) -> None:
         slices = Slices(clock)
         try:
             self._sizes = await slices.run(backlogs(state))
@@ -191,7 +191,7 @@ class Services:
     clocks: ClockWatch
     planner: Planner
     submissions: SubmissionBatcher
-    backups: Source
+    backups: BackupSource
     upgrades: Upgrader
     vitals: Vitals
     fetcher: Fetcher
@@ -199,7 +199,7 @@ class Services:
     corrector: TimeCorrector
     ready: ReadyQueues
     series: TimeSeries
-    closures: PauseIntervals
+    pause_intervals: PauseIntervals
     quota_reservations: QuotaReservations = field(default_factory=QuotaReservations)
     backlogs: Backlogs = field(default_factory=Backlogs)
     # Held during a full scan of the state.

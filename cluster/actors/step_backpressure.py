@@ -6,7 +6,7 @@ therefore holds functions back earlier, at two watermarks:
 * At the first watermark, new functions wait. The space above it lets the others finish.
 * At the second watermark, every function waits before its next step. The space above it holds the
   results of the steps that are running. Only functions that finish free space, so a few at a time
-  get a *turn* to continue, as long as the state machine is certain to accept their results.
+  get a *permit* to continue, as long as the state machine is certain to accept their results.
 
 Nothing here is replicated. Workers learn the decision from the responses to their own requests.
 """
@@ -21,7 +21,7 @@ from typing import NamedTuple
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.durable import table
 from cluster.machine.durable.step_journal import Function
-from cluster.machine.durable.table import SHARE
+from cluster.machine.durable.table import FREE_SPACE_FACTOR
 from cluster.machine.state import State
 from cluster.settings import Settings
 
@@ -30,12 +30,12 @@ ALL_STEPS_MARK = 15 / 16
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 5.0, 300.0
 ATTEMPTS_PER_SECOND = 100  # The total rate at which waiting functions may ask for space.
 FREE_DISK_FACTOR = 2  # The disk must have room for this many further copies of all records.
-DISK_MATTERS_BYTES = 256 << 20  # The disk is checked only when all records together exceed this.
+DISK_CHECK_MIN_BYTES = 256 << 20  # The disk is checked only when all records together exceed this.
 DISK_CHECK_MS = 1_000
 PERMITS_MAX = 8  # Functions per tenant that may continue above the second watermark.
-TURN_BYTES = 64 << 20  # Exceeds one result of the maximum size for each of those functions.
-TURN_MS = 60_000  # A function that saves nothing for so long loses its turn.
-WAITING_TURN_MS = 5_000  # Replaces TURN_MS for a function with an open wait.
+PERMIT_BYTES = 64 << 20  # Exceeds one result of the maximum size for each of those functions.
+PERMIT_IDLE_MS = 60_000  # A function that saves nothing for so long loses its permit.
+WAITING_PERMIT_IDLE_MS = 5_000  # Replaces PERMIT_IDLE_MS for a function with an open wait.
 ADVICE = "Room returns when functions finish or are cancelled, or when dead letters are purged"
 
 
@@ -76,11 +76,11 @@ class StepCapacity:
         fullest tenant). A tenant's limit is SHARE times the space that is still free.
         """
         functions = self._state().tables.functions
-        sizes, large = functions.bytes_of, functions.large
+        sizes, large = functions.bytes_by_tenant, functions.large_usage
         fills = (
             self.fraction_used(
-                functions.size_bytes + sizes[name] // SHARE,
-                large.total + large.by_owner.get(name, 0) // SHARE,
+                functions.size_bytes + sizes[name] // FREE_SPACE_FACTOR,
+                large.total + large.by_owner.get(name, 0) // FREE_SPACE_FACTOR,
             )
             for name in (sizes if tenant is None else (tenant,))
         )
@@ -91,7 +91,7 @@ class StepCapacity:
         the disk. Started functions continue, because they free space only by finishing."""
         state = self._state()
         size = state.tables.functions.size_bytes
-        if size < DISK_MATTERS_BYTES:
+        if size < DISK_CHECK_MIN_BYTES:
             return 0.0
         if abs(state.now_ms - self._free_at_ms) >= DISK_CHECK_MS:
             with suppress(OSError):
@@ -105,12 +105,12 @@ class StepCapacity:
         wait.
         """
         functions = self._state().tables.functions
-        used = self.fraction_used(functions.size_bytes, functions.large.total)
-        return max(used + used / SHARE, self._disk_fill()) < NEW_FUNCTIONS_MARK
+        used = self.fraction_used(functions.size_bytes, functions.large_usage.total)
+        return max(used + used / FREE_SPACE_FACTOR, self._disk_fill()) < NEW_FUNCTIONS_MARK
 
-    def pause_seconds(self, job_id: int, *, takes_turn: bool = True) -> float:
+    def pause_seconds(self, job_id: int, *, takes_permit: bool = True) -> float:
         """Return how long this job's function must wait before it asks again, or 0 if it may start
-        a step. A caller that only reports on the job passes `takes_turn=False`."""
+        a step. A caller that only reports on the job passes `takes_permit=False`."""
         if self.is_below_watermarks:
             return 0.0
         tables = self._state().tables
@@ -118,52 +118,55 @@ class StepCapacity:
         if job is None or (row is not None and row.cancellation() is not None):
             return 0.0  # A cancelled function gives its room back once it has cleaned up.
         if row is None or not row.records:
-            mark, tenant = NEW_FUNCTIONS_MARK, table.tenant_of(job)
+            watermark, tenant = NEW_FUNCTIONS_MARK, table.tenant_of(job)
             waiting = len(tables.jobs) - len(tables.functions)
         else:
-            mark, tenant, waiting = ALL_STEPS_MARK, row.tenant, len(tables.jobs)
-        if self.fill(tenant) < mark:
+            watermark, tenant, waiting = ALL_STEPS_MARK, row.tenant, len(tables.jobs)
+        if self.fill(tenant) < watermark:
             return 0.0
-        if row is not None and self._may_have_turn(row) and self._has_turn(row, takes_turn):
+        if row is not None and self._may_have_permit(row) and self._has_permit(row, takes_permit):
             return 0.0
         return min(max(waiting / ATTEMPTS_PER_SECOND, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
 
-    def _may_have_turn(self, row: Function) -> bool:
+    def _may_have_permit(self, row: Function) -> bool:
         """Return whether a durable function may be one of the few that continue (get a turn) when
-        space for step results is nearly full. Turns may exceed the setting by TURN_BYTES, and must
-        stay TURN_BYTES below the state machine's limits. A function that fills the space by itself
-        gets no turn.
+        space for step results is nearly full. Permits may exceed the setting by PERMIT_BYTES, and
+        must stay PERMIT_BYTES below the state machine's limits. A function that fills the space by
+        itself gets no permit.
         """
         state = self._state()
-        functions, large = state.tables.functions, state.tables.functions.large
-        if not row.records or row.size + row.size // SHARE >= ALL_STEPS_MARK * self._limit_bytes:
+        functions, large = state.tables.functions, state.tables.functions.large_usage
+        if (
+            not row.records
+            or row.size + row.size // FREE_SPACE_FACTOR >= ALL_STEPS_MARK * self._limit_bytes
+        ):
             return False
-        size = functions.size_bytes + functions.bytes_of[row.tenant] // SHARE
-        on_disk = large.total + large.by_owner.get(row.tenant, 0) // SHARE
+        size = functions.size_bytes + functions.bytes_by_tenant[row.tenant] // FREE_SPACE_FACTOR
+        on_disk = large.total + large.by_owner.get(row.tenant, 0) // FREE_SPACE_FACTOR
         in_memory = size - on_disk if state.level >= LEVEL_12 else size
         return (
-            size < self._limit_bytes + TURN_BYTES
-            and in_memory + TURN_BYTES <= table.BYTES_MAX
-            and functions.has_room(row, TURN_BYTES, state.level)
+            size < self._limit_bytes + PERMIT_BYTES
+            and in_memory + PERMIT_BYTES <= table.BYTES_MAX
+            and functions.has_room(row, PERMIT_BYTES, state.level)
         )
 
-    def _has_turn(self, row: Function, takes_turn: bool) -> bool:
+    def _has_permit(self, row: Function, takes_permit: bool) -> bool:
         """Return whether a durable function is one of the few that may continue while the others
-        wait for space. It keeps this turn until it ends or stops saving steps.
+        wait for space. It keeps this permit until it ends or stops saving steps.
         """
         state = self._state()
         permits = self._permits.setdefault(row.tenant, {})
-        for job_id, turn in [*permits.items()]:
+        for job_id, permit in [*permits.items()]:
             holder = state.tables.functions.find(job_id)
             if holder is None:
                 del permits[job_id]
-            elif len(holder.records) != turn.records:
+            elif len(holder.records) != permit.records:
                 permits[job_id] = Permit(len(holder.records), state.now_ms)
-            elif abs(state.now_ms - turn.since_ms) >= (
-                WAITING_TURN_MS if holder.waits else TURN_MS
+            elif abs(state.now_ms - permit.since_ms) >= (
+                WAITING_PERMIT_IDLE_MS if holder.waits else PERMIT_IDLE_MS
             ):
                 del permits[job_id]
-        if takes_turn and len(permits) < PERMITS_MAX:
+        if takes_permit and len(permits) < PERMITS_MAX:
             permits.setdefault(row.job_id, Permit(len(row.records), state.now_ms))
         return row.job_id in permits
 
@@ -173,10 +176,12 @@ class StepCapacity:
         fill = 0.0 if self.is_below_watermarks else self.fill()
         if fill < NEW_FUNCTIONS_MARK:
             return []
-        who = "new durable functions wait"
+        consequence = "new durable functions wait"
         if fill >= ALL_STEPS_MARK:
-            who = "no further step starts, except in a few functions at a time"
-        return [f"Step results are near a tenant's limit or the disk's, so {who}. {ADVICE}."]
+            consequence = "no further step starts, except in a few functions at a time"
+        return [
+            f"Step results are near a tenant's limit or the disk's, so {consequence}. {ADVICE}."
+        ]
 
     def gauges(self) -> dict[str, float]:
         return {

@@ -41,7 +41,7 @@ class Supervisor:
         for actor in self._actors:
             if actor.name not in self._tasks:
                 self._tasks[actor.name] = asyncio.create_task(
-                    self._keep(actor), name=f"actor:{actor.name}"
+                    self._supervise(actor), name=f"actor:{actor.name}"
                 )
 
     def stop(self) -> list[asyncio.Task[None]]:
@@ -56,7 +56,7 @@ class Supervisor:
         tasks = self.stop()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _keep(self, actor: Actor) -> None:
+    async def _supervise(self, actor: Actor) -> None:
         loop = asyncio.get_running_loop()
         crashes: deque[float] = deque()
         while True:

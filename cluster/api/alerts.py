@@ -8,13 +8,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.actors.alerts.conditions_and_transitions import (
-    EACH,
     SCOPES,
     WATCHES,
+    WILDCARD,
     Watch,
     describe_scope,
 )
-from cluster.actors.alerts.incident_commands import acknowledgement, ends
+from cluster.actors.alerts.incident_commands import acknowledgement, deletion_commands
 from cluster.actors.alerts.watched_values import RUN_FAILED
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
@@ -24,11 +24,11 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import seconds_or_none, time_field
-from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, parse_cursor
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.pagination import in_slices
+from cluster.api.pagination import collect_in_slices
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.alerts.channels import channels
@@ -57,9 +57,9 @@ OPEN_SHOWN = 20
 routes = Routes("alerts")
 
 
-def _watching(name: str, watch: Watch) -> Iterator[Schema]:
-    """Yields the JSON schemas of valid alerts on this metric, one per scope. `_row` applies the
-    further rules for tenants."""
+def _alert_schemas(name: str, watch: Watch) -> Iterator[Schema]:
+    """Yields the JSON schemas of valid alerts on this metric, one per scope. `_build_alert` applies
+    the further rules for tenants."""
     fields: dict[str, Schema] = {
         **dict.fromkeys(SCOPES, NULL),
         "limit": {"minimum": watch.least, "maximum": watch.most},
@@ -67,14 +67,14 @@ def _watching(name: str, watch: Watch) -> Iterator[Schema]:
     }
     if not watch.window_ms:
         fields["window_seconds"] = NULL
-    about = GIVEN if watch.each else {"allOf": [GIVEN, {"not": {"const": EACH}}]}
+    subject_schema = GIVEN if watch.each else {"allOf": [GIVEN, {"not": {"const": WILDCARD}}]}
     for scope in watch.scopes:
-        yield with_fields({**fields, scope: about}, "watch", scope)
+        yield with_fields({**fields, scope: subject_schema}, "watch", scope)
     if watch.is_subject_optional:
         yield with_fields(fields, "watch")
 
 
-WATCHED = [{"anyOf": list(_watching(name, watch))} for name, watch in WATCHES.items()]
+WATCHED = [{"anyOf": list(_alert_schemas(name, watch))} for name, watch in WATCHES.items()]
 
 
 class AlertRequest(wire.AlertRequest, forbid_unknown_fields=True):
@@ -83,7 +83,7 @@ class AlertRequest(wire.AlertRequest, forbid_unknown_fields=True):
     RULES = Rules(Rule(lambda _: None, lambda _: {"anyOf": WATCHED}))
 
 
-def _incident(services: Services, row: Incident) -> IncidentView:
+def _incident_view(services: Services, row: Incident) -> IncidentView:
     response = responses(services.raft.state).of(row.id)
     # The notification jobs belong to the cluster.
     job_ids = () if PRINCIPAL.get().tenant else row.job_ids
@@ -97,7 +97,7 @@ def _incident(services: Services, row: Incident) -> IncidentView:
     )  # fmt: skip
 
 
-def _open(services: Services) -> dict[str, list[Incident]]:
+def _open_incidents(services: Services) -> dict[str, list[Incident]]:
     """Returns the open incidents by alert name."""
     found: dict[str, list[Incident]] = {}
     table = incidents(services.raft.state)
@@ -107,10 +107,12 @@ def _open(services: Services) -> dict[str, list[Incident]]:
 
 
 def _answer(services: Services, row: Alert, open_incidents: Sequence[Incident]) -> AlertView:
-    found = escalations(services.raft.state).find(row.name)
+    escalation_row = escalations(services.raft.state).find(row.name)
     escalation = None
-    if found is not None:
-        escalation = EscalationView(found.after_ms / 1000, list(map(without_tenant, found.notify)))
+    if escalation_row is not None:
+        escalation = EscalationView(
+            escalation_row.after_ms / 1000, list(map(without_tenant, escalation_row.notify))
+        )
     subject = without_tenant(row.subject) or None
     queue, task, schedule, checkin = (
         subject if describe_scope(row.scope) == each else None for each in SCOPES
@@ -120,7 +122,8 @@ def _answer(services: Services, row: Alert, open_incidents: Sequence[Incident]) 
         seconds_or_none(row.window_ms), row.for_ms / 1000, row.quiet_ms / 1000,
         list(map(without_tenant, row.notify)), row.note,
         time_field(row.changed_ms), len(open_incidents),
-        [_incident(services, each) for each in open_incidents[:OPEN_SHOWN]], checkin, escalation,
+        [_incident_view(services, each) for each in open_incidents[:OPEN_SHOWN]], checkin,
+        escalation,
     )  # fmt: skip
 
 
@@ -135,10 +138,10 @@ def _find(call: Call[Any, Any]) -> Alert:
 @routes.add("GET", "/v1/alerts", "List the alerts by name", need=READ_TENANT)
 async def list_alerts(call: Call[None, Query]) -> Items[AlertView]:
     rows, prefix = list(alerts(call.services.raft.state).rows()), PRINCIPAL.get().prefix
-    open_incidents = _open(call.services)
+    open_incidents = _open_incidents(call.services)
     own_rows = (row for row in rows if row.name.startswith(prefix))
     answers = (_answer(call.services, row, open_incidents.get(row.name, ())) for row in own_rows)
-    return Items[AlertView](await in_slices(call.services, answers))
+    return Items[AlertView](await collect_in_slices(call.services, answers))
 
 
 @routes.add(
@@ -146,7 +149,7 @@ async def list_alerts(call: Call[None, Query]) -> Items[AlertView]:
 )
 async def get_alert(call: Call[None, Query]) -> AlertView:
     row = _find(call)
-    return _answer(call.services, row, _open(call.services).get(row.name, ()))
+    return _answer(call.services, row, _open_incidents(call.services).get(row.name, ()))
 
 
 @routes.add(
@@ -154,21 +157,21 @@ async def get_alert(call: Call[None, Query]) -> AlertView:
     "/v1/alerts/{name}",
     "Create or replace an alert",
     need=OPERATE_TENANT,
-    places={"name": Label},
+    path_parameters={"name": Label},
     problems=("feature_level", "quota_exceeded"),
 )
 async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
     """An alert notifies its channels when it fires, once a day while it lasts, and when it ends.
     With `escalation`, it notifies further channels if nobody acknowledges an incident in time."""
     state, name = call.services.raft.state, with_tenant(call.path("name"))
-    row = _row(call.services, name, call.body)
+    row = _build_alert(call.services, name, call.body)
     require_below_count_limit("alerts", name, alerts(state).by_name)
     old: Alert | None = alerts(state).by_name.get(name)
     if old is not None and (old.scope, old.subject) == (row.scope, row.subject):
         row = replace(row, succeeded_ms=old.succeeded_ms)
     await propose(call.services, _command(call.services, row, call.body.escalation))
     stored = alerts(state).by_name.get(name) or row
-    return _answer(call.services, stored, _open(call.services).get(name, ()))
+    return _answer(call.services, stored, _open_incidents(call.services).get(name, ()))
 
 
 @routes.add(
@@ -181,22 +184,24 @@ async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
 async def delete_alert(call: Call[None, Query]) -> None:
     """Only paging channels such as PagerDuty are notified, so that they stop paging."""
     row = _find(call)
-    if last := ends(call.services.raft.state, row):
-        await call.services.proposer.propose_all(last)
+    if resolutions := deletion_commands(call.services.raft.state, row):
+        await call.services.proposer.propose_all(resolutions)
     await propose(call.services, SetAlert(row.name))
 
 
 @routes.add("GET", "/v1/incidents", "List incidents, newest first", need=READ_TENANT)
 async def list_incidents(call: Call[None, PageQuery]) -> Page[IncidentView]:
     limit, cursor, prefix = call.query.limit, call.query.cursor, PRINCIPAL.get().prefix
-    before = place_in(cursor, b"i", int) if cursor else None
+    before = parse_cursor(cursor, b"i", int) if cursor else None
     rows = [
         row
         for row in reversed(list(incidents(call.services.raft.state).rows()))
         if (before is None or row.id < before) and row.alert.startswith(prefix)
     ]
-    more = cursor_of(b"i%d" % rows[limit - 1].id) if len(rows) > limit else None
-    return Page[IncidentView]([_incident(call.services, row) for row in rows[:limit]], more)
+    next_cursor = cursor_of(b"i%d" % rows[limit - 1].id) if len(rows) > limit else None
+    return Page[IncidentView](
+        [_incident_view(call.services, row) for row in rows[:limit]], next_cursor
+    )
 
 
 @routes.add(
@@ -221,7 +226,7 @@ async def acknowledge_incident(call: Call[Empty, Query]) -> IncidentView:
         raise ProblemError(
             "conflict", f"alert incident {row.id} {why}, so it cannot be acknowledged"
         )
-    return _incident(services, row)
+    return _incident_view(services, row)
 
 
 def _is_acknowledged(services: Services, row: Incident) -> bool:
@@ -242,7 +247,7 @@ def _find_incident(call: Call[Any, Any]) -> Incident:
 # -- what a request says -------------------------------------------------------------------------
 
 
-def _row(services: Services, name: str, request: AlertRequest) -> Alert:
+def _build_alert(services: Services, name: str, request: AlertRequest) -> Alert:
     """Validates a request and builds its `Alert`. Raises ProblemError."""
     watch = WATCHES[request.watch]
     if request.watch == "checkins":
@@ -282,11 +287,11 @@ def _command(
 
 def _channels(services: Services, names: Sequence[str], pointer: str) -> tuple[str, ...]:
     """Returns the stored names of these channels. Raises ProblemError if one does not exist."""
-    known = channels(services.raft.state).by_name
-    for place, channel in enumerate(names):
-        if with_tenant(channel) not in known:
+    existing = channels(services.raft.state).by_name
+    for position, channel in enumerate(names):
+        if with_tenant(channel) not in existing:
             raise validation_error(
-                f"{pointer}/{place}", f"there is no channel {channel!r}: create it first"
+                f"{pointer}/{position}", f"there is no channel {channel!r}: create it first"
             )
     return tuple(dict.fromkeys(map(with_tenant, names)))
 
@@ -313,7 +318,7 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
             f"the alert metric {request.watch} can be watched only for: "
             f"{' or '.join(watch.scopes) or 'the whole cluster'}",
         )
-    if subject == EACH:
+    if subject == WILDCARD:
         if not watch.each:
             raise validation_error(
                 f"/{scope}",

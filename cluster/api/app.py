@@ -21,8 +21,8 @@ from cluster.api.access.quota_enforcement import SUBMISSIONS, SubmissionQuotas
 from cluster.api.access.response_decryption import Decryption
 from cluster.api.dashboard import job_count_event_stream as counts_stream
 from cluster.api.endpoint_framework import (
+    HANDLER_STATE,
     HISTORY_HEADER,
-    KEPT,
     SERVICES,
     Endpoint,
     EndpointHandler,
@@ -30,17 +30,17 @@ from cluster.api.endpoint_framework import (
     route_locations,
 )
 from cluster.api.errors import ProblemError, method_not_allowed, problem_of
-from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION, Interruption
+from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION, RequestInterrupter
 from cluster.api.http.connection_timeouts import HANDLER_ARGS
 from cluster.api.http.cross_site_protection import Origins
 from cluster.api.http.forwarding import Forwarding, session_context
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from cluster.api.http.request_body_decoding import explain_read_only_fields
-from cluster.api.http.response_cache import SharedAnswers
+from cluster.api.http.response_cache import ResponseCache
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChanges
 from cluster.api.workers import stream
 from cluster.encryption_at_rest import Encryption
-from cluster.policy.load_shedding import SLOW_FROM, SLOW_S
+from cluster.policy.load_shedding import QUERY_DELAY_S, QUERY_DELAY_STAGE
 
 log = logging.getLogger("quorate.api")
 
@@ -48,7 +48,7 @@ log = logging.getLogger("quorate.api")
 def build_app(services: Services) -> web.Application:
     """Builds the node's HTTP application. The caller runs it with an aiohttp runner."""
     edge, keyring, submissions = _Edge(services), Keyring.of(services), SubmissionQuotas()
-    interruption = Interruption(services.raft, keyring)
+    interruption = RequestInterrupter(services.raft, keyring)
     guard = Guard(services, keyring, submissions)
     app = web.Application(
         client_max_size=services.settings.request_max_bytes,
@@ -58,7 +58,7 @@ def build_app(services: Services) -> web.Application:
             edge.same_origin,
             Decryption(services.data_keys).middleware,
             guard.middleware,
-            SharedAnswers().middleware,
+            ResponseCache().middleware,
             Forwarding(services, guard.check_again).middleware,
         ),
         handler_args=HANDLER_ARGS,
@@ -70,17 +70,17 @@ def build_app(services: Services) -> web.Application:
     app[stream.KEYRING] = keyring
     app[SUBMISSIONS] = submissions
     app[secrets.ENCRYPTION] = Encryption.of(services.settings)
-    app.on_response_prepare.append(edge.sign)
+    app.on_response_prepare.append(edge.add_common_headers)
     app[MEMBER_CHANGES] = MemberChanges(services.raft)
     app.on_shutdown.append(app[MEMBER_CHANGES].close)
     app.on_shutdown.append(stream.close_all)
-    app[KEPT] = HandlerState()
-    app.on_cleanup.append(app[KEPT].close)
+    app[HANDLER_STATE] = HandlerState()
+    app.on_cleanup.append(app[HANDLER_STATE].close)
     app.cleanup_ctx.append(session_context)
-    for place in route_locations():
-        handler = EndpointHandler(place, services).serve
-        for method in place.methods:
-            app.router.add_route(method, place.path, handler)
+    for location in route_locations():
+        handler = EndpointHandler(location, services).serve
+        for method in location.methods:
+            app.router.add_route(method, location.path, handler)
     counts_stream.prepare(app, services)
     return app
 
@@ -94,10 +94,10 @@ class _Edge:
         self._overload = services.proposer.overload
         self._origins = Origins(services.settings)
         self._methods: dict[str, set[str]] = {}
-        for place in route_locations():
-            self._methods.setdefault(place.path, set()).update(place.methods)
+        for location in route_locations():
+            self._methods.setdefault(location.path, set()).update(location.methods)
 
-    async def sign(self, request: web.Request, response: web.StreamResponse) -> None:
+    async def add_common_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         """Adds the headers with the leader's address and this node's applied log index."""
         headers = response.headers
         if INDEX_HEADER in headers:
@@ -113,17 +113,17 @@ class _Edge:
     @web.middleware
     async def problems(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            served = getattr(request.match_info.handler, "__self__", None)
-            if isinstance(served, EndpointHandler) and not served.is_loaded:
-                await served.load()
-            _require_plain(request)
-            if self._overload.stage >= SLOW_FROM and _reads_history(request):
-                await asyncio.sleep(SLOW_S)
+            endpoint_handler = getattr(request.match_info.handler, "__self__", None)
+            if isinstance(endpoint_handler, EndpointHandler) and not endpoint_handler.is_loaded:
+                await endpoint_handler.load()
+            _require_uncompressed(request)
+            if self._overload.stage >= QUERY_DELAY_STAGE and _reads_history(request):
+                await asyncio.sleep(QUERY_DELAY_S)
             return await handler(request)
         except asyncio.CancelledError:
             raise
         except Exception as error:
-            problem = self._misaddressed(request, error) or problem_of(error)
+            problem = self._routing_error(request, error) or problem_of(error)
             if (
                 problem is None
                 and isinstance(error, ConnectionError)
@@ -143,12 +143,12 @@ class _Edge:
                 )
             if problem.code == "no_quorum":
                 problem = self._leaderless_for_lack_of_space() or problem
-            row = _row(request)
-            if row is not None and row.on_refusal is not None:
-                row.on_refusal(request, problem)
-            if row is not None and row.method in ("PUT", "PATCH") and problem.pointer:
+            endpoint = _endpoint_of(request)
+            if endpoint is not None and endpoint.on_refusal is not None:
+                endpoint.on_refusal(request, problem)
+            if endpoint is not None and endpoint.method in ("PUT", "PATCH") and problem.pointer:
                 problem = explain_read_only_fields(
-                    problem, await request.read(), row.body, row.answer
+                    problem, await request.read(), endpoint.body, endpoint.answer
                 )
             return problem.response(request)
 
@@ -163,7 +163,7 @@ class _Edge:
             "disk is full; nothing was applied, so free space on the nodes' disks and try again",
         )
 
-    def _misaddressed(self, request: web.Request, error: Exception) -> ProblemError | None:
+    def _routing_error(self, request: web.Request, error: Exception) -> ProblemError | None:
         """Returns a better error for a wrong path or method. A 405 for a fixed path lists only that
         path's methods, not those of parameterised paths that also match."""
         if isinstance(error, web.HTTPNotFound) and (
@@ -181,11 +181,11 @@ class _Edge:
         return await handler(request)
 
 
-def _require_plain(request: web.Request) -> None:
+def _require_uncompressed(request: web.Request) -> None:
     encoding = request.headers.get("Content-Encoding")
     if encoding is None or encoding.strip().lower() in ("", "identity"):
         return
-    if (row := _row(request)) is None or not row.compressed:
+    if (endpoint := _endpoint_of(request)) is None or not endpoint.compressed:
         raise ProblemError(
             "unsupported_encoding",
             "this request body must not be compressed: send the body without "
@@ -193,14 +193,18 @@ def _require_plain(request: web.Request) -> None:
         )
 
 
-def _row(request: web.Request) -> Endpoint | None:
-    served = getattr(request.match_info.handler, "__self__", None)
-    return served.endpoint if isinstance(served, EndpointHandler) and served.is_loaded else None
+def _endpoint_of(request: web.Request) -> Endpoint | None:
+    endpoint_handler = getattr(request.match_info.handler, "__self__", None)
+    return (
+        endpoint_handler.endpoint
+        if isinstance(endpoint_handler, EndpointHandler) and endpoint_handler.is_loaded
+        else None
+    )
 
 
 def _reads_history(request: web.Request) -> bool:
-    row = _row(request)
-    return row is not None and row.past
+    endpoint = _endpoint_of(request)
+    return endpoint is not None and endpoint.reads_history
 
 
 def _has_disconnected(request: web.Request) -> bool:

@@ -8,8 +8,8 @@ import secrets
 from typing import Any
 from urllib.parse import urlsplit
 
-from cluster.actors.alerts.actor_setup import sender_of
-from cluster.actors.alerts.notification_formats import UNREADABLE, Message, library_key
+from cluster.actors.alerts.actor_setup import build_sender
+from cluster.actors.alerts.notification_formats import SECRET_NOT_BASE64, Message, library_key
 from cluster.actors.alerts.notification_sender import NotSent, decrypted_channel
 from cluster.actors.alerts.notification_worker import delivery_note
 from cluster.actors.services_for_api import Services
@@ -26,7 +26,7 @@ from cluster.machine import views
 from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
 from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations
 from cluster.machine.feature_level_support import LEVEL_9
-from cluster.machine.queue_and_task_controls import MESSAGES, Kind
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, Kind
 from cluster.machine.state import State
 from quorate.wire.base import Items
 from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
@@ -43,7 +43,7 @@ def _answer(services: Services, row: Channel) -> ChannelView:
     row = decrypted_channel(services.data_keys, row)
     state = "works" if row.tried_ms else "untried"
     return ChannelView(
-        without_tenant(row.name), row.kind, _server(row),
+        without_tenant(row.name), row.kind, _host_of(row),
         row.kind == "webhook" and bool(row.secret),
         row.sender or None, list(row.receivers), time_field(row.changed_ms),
         "broken" if row.broken_ms else state, time_field(row.tried_ms), time_field(row.broken_ms),
@@ -51,7 +51,7 @@ def _answer(services: Services, row: Channel) -> ChannelView:
     )  # fmt: skip
 
 
-def _server(row: Channel) -> str | None:
+def _host_of(row: Channel) -> str | None:
     """Returns the channel's host name, or None if its URL is missing, invalid or a secret."""
     if not row.url or row.url.startswith("secret:"):
         return None
@@ -71,7 +71,7 @@ def channel_warnings(services: Services) -> list[str]:
     warnings = []
     if len(channels(state)) and not principal.tenant:
         kinds: tuple[Kind, ...] = ("queue", "task")
-        for kind, name in zip(kinds, MESSAGES, strict=True):
+        for kind, name in zip(kinds, NOTIFICATION_LANE, strict=True):
             if (control := views.control(state, kind, name)).paused_ms:
                 why = f", as {control.note}" if control.note else ""
                 warnings.append(
@@ -87,14 +87,18 @@ def channel_warnings(services: Services) -> list[str]:
     if len(broken) > WARNINGS_MAX:
         warnings.append(f"alerts have also not reached {len(broken) - WARNINGS_MAX} other channels")
     if services.raft.feature_level >= LEVEL_9:  # Lower levels do not record deliveries.
-        used = {name for user in _users(state) for name in user.notify}
-        new = [without_tenant(row.name) for row in rows if not row.tried_ms and row.name in used]
-        if new:
-            more = f", and {len(new) - WARNINGS_MAX} others" if len(new) > WARNINGS_MAX else ""
-            names = ", ".join(new[:WARNINGS_MAX])
+        used = {name for user in _channel_users(state) for name in user.notify}
+        untried = [
+            without_tenant(row.name) for row in rows if not row.tried_ms and row.name in used
+        ]
+        if untried:
+            more = (
+                f", and {len(untried) - WARNINGS_MAX} others" if len(untried) > WARNINGS_MAX else ""
+            )
+            names = ", ".join(untried[:WARNINGS_MAX])
             warnings.append(
                 f"no notification has been sent to {names}{more} yet, so it is unknown whether "
-                f"alerts arrive: run `quorate channels test {new[0]}`"
+                f"alerts arrive: run `quorate channels test {untried[0]}`"
             )
     return warnings
 
@@ -120,7 +124,7 @@ async def list_channels(call: Call[None, Query]) -> Items[ChannelView]:
     "/v1/channels/{name}",
     "Create or replace a channel",
     need=OPERATE_TENANT,
-    places={"name": Label},
+    path_parameters={"name": Label},
     problems=("feature_level", "quota_exceeded"),
 )
 async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
@@ -129,7 +133,7 @@ async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
     _check_secret(request)
     require_below_count_limit("channels", name, channels(call.services.raft.state).by_name)
     row = Channel(
-        name, request.kind, _own_secrets(request.url), _own_secrets(request.secret),
+        name, request.kind, _with_tenant_secrets(request.url), _with_tenant_secrets(request.secret),
         request.sender or "", tuple(request.receivers or ()),
     )  # fmt: skip
     for pointer, text in (("/url", row.url), ("/secret", row.secret)):
@@ -144,7 +148,7 @@ async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
     return _answer(call.services, channels(call.services.raft.state).by_name.get(name) or row)
 
 
-def _own_secrets(text: str | None) -> str:
+def _with_tenant_secrets(text: str | None) -> str:
     """Adds the caller's tenant to each `secret://name`, so it always means that tenant's secret."""
     return REFERENCE.sub(lambda found: f"secret://{with_tenant(found[1])}", text or "")
 
@@ -154,9 +158,9 @@ def _check_url(request: ChannelRequest) -> None:
         return
     is_mail = request.kind == "email"
     if not re.search(SMTP if is_mail else HTTP, request.url):
-        start = "smtp:// or smtps://" if is_mail else "http:// or https://"
+        schemes = "smtp:// or smtps://" if is_mail else "http:// or https://"
         raise validation_error(
-            "/url", f"the channel's URL must begin with {start}, or be secret://name"
+            "/url", f"the channel's URL must begin with {schemes}, or be secret://name"
         )
     if is_mail and not request.url.startswith("secret:"):
         try:
@@ -175,7 +179,7 @@ def _check_secret(request: ChannelRequest) -> None:
         and not library_key(secret)
     ):
         raise validation_error(
-            "/secret", f"{UNREADABLE}: generate one with `openssl rand -base64 24`"
+            "/secret", f"{SECRET_NOT_BASE64}: generate one with `openssl rand -base64 24`"
         )
 
 
@@ -188,7 +192,7 @@ def _check_secret(request: ChannelRequest) -> None:
 )
 async def delete_channel(call: Call[None, Query]) -> None:
     name = _find(call).name
-    users = [row.name for row in _users(call.services.raft.state) if name in row.notify]
+    users = [row.name for row in _channel_users(call.services.raft.state) if name in row.notify]
     if users:
         raise ProblemError(
             "in_use",
@@ -202,7 +206,7 @@ async def delete_channel(call: Call[None, Query]) -> None:
     "/v1/channels/{name}/test",
     "Send a test message through a channel",
     need=OPERATE_TENANT,
-    once=True,
+    needs_idempotency=True,
     problems=("unknown_channel",),
 )
 async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
@@ -212,9 +216,9 @@ async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
     key = f"test-{secrets.token_hex(8)}"
     incident = Incident(0, "test", "", "this channel works", now_ms, now_ms, key=key)
     alert = Alert("test", "waiting", 1)
-    where = services.settings.dashboard_url or services.raft.leader_http or ""
-    message = Message(f"msg_{key}", "test", alert, incident, where)
-    sender = sender_of(
+    base_url = services.settings.dashboard_url or services.raft.leader_http or ""
+    message = Message(f"msg_{key}", "test", alert, incident, base_url)
+    sender = build_sender(
         services.settings, services.raft, services.clock, services.data_keys, TEST_SECONDS
     )
     try:
@@ -228,7 +232,7 @@ async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
     return answer
 
 
-def _users(state: State) -> list[Alert | Escalation]:
+def _channel_users(state: State) -> list[Alert | Escalation]:
     """Returns all alerts and escalations, which are the users of notification channels. An
     escalation has the name of its alert.
     """

@@ -12,9 +12,9 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from cluster.actors.payloads.encryption_envelopes import GONE
+from cluster.actors.payloads.encryption_envelopes import KEY_DELETED_TEXT
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
@@ -41,11 +41,14 @@ from quorate.wire.checkins import CheckinRequest, CheckinView
 from quorate.wire.parsing.job_fields import AddressName, Label
 
 SECRET_BYTES = 18
-EARLY_PART = 4  # A ping up to 1/4 of the period early counts for the upcoming run.
-REPEATED_MS = 1_000
+EARLY_PERIOD_DIVISOR = 4  # A ping up to 1/4 of the period early counts for the upcoming run.
+REPEAT_WINDOW_MS = 1_000
 
 routes = Routes("checkins")
-ONE: dict[str, Any] = {"path": "/v1/checkins/{name}", "places": {"name": AddressName}}
+ITEM_ROUTE: dict[str, Any] = {
+    "path": "/v1/checkins/{name}",
+    "path_parameters": {"name": AddressName},
+}
 Ending = Annotated[
     str,
     Meta(
@@ -81,33 +84,33 @@ async def list_checkins(call: Call[None, NamesQuery]) -> Page[CheckinView]:
     return await page_of_rows(call, table, lambda row: _answer(call, row))
 
 
-@routes.add("GET", summary="Show a check-in", need=READ_TENANT, **ONE)
+@routes.add("GET", summary="Show a check-in", need=READ_TENANT, **ITEM_ROUTE)
 async def get_checkin(call: Call[None, ReadQuery]) -> CheckinView:
     return _answer(call, named_row(call, checkins(call.services.raft.state)))
 
 
-@routes.add("PUT", summary="Create or replace a check-in", need=OPERATE_TENANT, **ONE)
+@routes.add("PUT", summary="Create or replace a check-in", need=OPERATE_TENANT, **ITEM_ROUTE)
 async def put_checkin(call: Call[CheckinRequest, Query]) -> CheckinView:
     """A replaced check-in keeps its URL. To get a new URL, delete the check-in first."""
-    given, name, planner = call.body, with_tenant(call.path("name")), call.services.planner
+    request, name, planner = call.body, with_tenant(call.path("name")), call.services.planner
     table = checkins(call.services.raft.state)
-    require_below_count_limit("checkins", name, table.by_name, ADDRESSES_MAX)
-    every_ms = to_ms(given.every_seconds) if given.every_seconds is not None else 0
-    plan = Plan((Trigger(given.schedule or "", every_ms),), timezone=given.timezone)
+    require_below_count_limit("checkins", name, table.by_name, TRIGGER_RESOURCES_MAX)
+    every_ms = to_ms(request.every_seconds) if request.every_seconds is not None else 0
+    plan = Plan((Trigger(request.schedule or "", every_ms),), timezone=request.timezone)
     try:
         plan, _ = await planner.plan_put(plan, name, planner.now_ms)
     except TimingError as error:
         raise validation_error(error.field, str(error)) from None
     row = Checkin(
-        name, secrets.token_urlsafe(SECRET_BYTES), plan, to_ms(given.grace_seconds),
-        0 if given.longest_seconds is None else to_ms(given.longest_seconds), given.note,
+        name, secrets.token_urlsafe(SECRET_BYTES), plan, to_ms(request.grace_seconds),
+        0 if request.longest_seconds is None else to_ms(request.longest_seconds), request.note,
         _next_ms(call, plan, name, planner.now_ms),
     )  # fmt: skip
     await propose(call.services, PutCheckin(row))
     return _answer(call, named_row(call, table))
 
 
-@routes.add("DELETE", summary="Delete a check-in", need=OPERATE_TENANT, **ONE)
+@routes.add("DELETE", summary="Delete a check-in", need=OPERATE_TENANT, **ITEM_ROUTE)
 async def delete_checkin(call: Call[None, Query]) -> None:
     await propose(call.services, DeleteCheckin(with_tenant(call.path("name"))))
 
@@ -119,11 +122,17 @@ def _next_ms(call: Call[Any, Any], plan: Plan, name: str, after_ms: int) -> int:
 # -- what it tells -------------------------------------------------------------------------------
 
 SIGNAL_ROUTE_OPTIONS: dict[str, Any] = {"need": OPEN, "problems": ("unknown_checkin",)}
-SUCCESS = "/v1/checkins/{name}/{secret}"
-PLACES = {"name": AddressName, "secret": Label}
+PING_PATH = "/v1/checkins/{name}/{secret}"
+PATH_PARAMETERS = {"name": AddressName, "secret": Label}
 
 
-@routes.add("GET", SUCCESS, "Report a successful run", places=PLACES, **SIGNAL_ROUTE_OPTIONS)
+@routes.add(
+    "GET",
+    PING_PATH,
+    "Report a successful run",
+    path_parameters=PATH_PARAMETERS,
+    **SIGNAL_ROUTE_OPTIONS,
+)
 async def hear_success(call: Call[None, PingQuery]) -> None:
     """The URL is the check-in's `path`. HEAD has the same effect."""
     await _record_ping(call, "success")
@@ -131,9 +140,9 @@ async def hear_success(call: Call[None, PingQuery]) -> None:
 
 @routes.add(
     "POST",
-    SUCCESS,
+    PING_PATH,
     "Report a successful run, with a message",
-    places=PLACES,
+    path_parameters=PATH_PARAMETERS,
     decodes=False,
     **SIGNAL_ROUTE_OPTIONS,
 )
@@ -143,8 +152,8 @@ async def hear_text(call: Call[None, Query]) -> None:
 
 
 @routes.add(
-    "GET", f"{SUCCESS}/{{ending}}", "Report the start or end of a run",
-    places={**PLACES, "ending": Ending}, **SIGNAL_ROUTE_OPTIONS,
+    "GET", f"{PING_PATH}/{{ending}}", "Report the start or end of a run",
+    path_parameters={**PATH_PARAMETERS, "ending": Ending}, **SIGNAL_ROUTE_OPTIONS,
 )  # fmt: skip
 async def hear_ending(call: Call[None, PingQuery]) -> None:
     """Records the start or the end of a run. For example, `backup.sh; curl -fsS .../$?` reports the
@@ -153,8 +162,8 @@ async def hear_ending(call: Call[None, PingQuery]) -> None:
 
 
 @routes.add(
-    "POST", f"{SUCCESS}/{{ending}}", "Report the start or end of a run, with a message",
-    places={**PLACES, "ending": Ending}, decodes=False, **SIGNAL_ROUTE_OPTIONS,
+    "POST", f"{PING_PATH}/{{ending}}", "Report the start or end of a run, with a message",
+    path_parameters={**PATH_PARAMETERS, "ending": Ending}, decodes=False, **SIGNAL_ROUTE_OPTIONS,
 )  # fmt: skip
 async def hear_ending_text(call: Call[None, Query]) -> None:
     """The end of the body is stored as the check-in's message."""
@@ -170,16 +179,20 @@ def _signal(ending: str) -> Signal:
 async def _record_ping(call: Call[None, Any], signal: Signal) -> None:
     """Records a ping. The name and the secret in the URL authorise it, for any tenant."""
     row = checkins(call.services.raft.state).find(call.path("name"))
-    given = call.path("secret").encode(errors="replace")
-    secret = "" if row is None else call.services.data_keys.opened_text(row.secret)
-    if row is None or secret == GONE.decode() or not hmac.compare_digest(secret.encode(), given):
+    sent_secret = call.path("secret").encode(errors="replace")
+    secret = "" if row is None else call.services.data_keys.decrypt_text(row.secret)
+    if (
+        row is None
+        or secret == KEY_DELETED_TEXT.decode()
+        or not hmac.compare_digest(secret.encode(), sent_secret)
+    ):
         raise ProblemError(
             "unknown_checkin",
             "no check-in has this address: check the URL that the program reports to",
         )
     now_ms, text = call.services.planner.now_ms, call.raw.decode(errors="replace").strip()
     is_repeated = signal == "success" and not (row.began_ms or row.failed or text or row.message)
-    if is_repeated and 0 <= now_ms - row.heard_ms < REPEATED_MS:
+    if is_repeated and 0 <= now_ms - row.heard_ms < REPEAT_WINDOW_MS:
         return  # Drop rapid repeats, which would fill the log.
     due_ms = _due_ms(call, row, signal, now_ms)
     text = text[-MESSAGE_CHARACTERS_MAX:]
@@ -197,5 +210,5 @@ def _due_ms(call: Call[Any, Any], row: Checkin, signal: Signal, now_ms: int) -> 
     if row.began_ms and signal != "start":
         return row.due_ms if row.due_ms > now_ms else next_ms
     after_ms = _next_ms(call, row.plan, row.name, next_ms)
-    is_early = next_ms - now_ms <= min(row.grace_ms, (after_ms - next_ms) // EARLY_PART)
+    is_early = next_ms - now_ms <= min(row.grace_ms, (after_ms - next_ms) // EARLY_PERIOD_DIVISOR)
     return after_ms if is_early else next_ms

@@ -34,9 +34,9 @@ from cluster.actors.services_for_api import (
 from cluster.api.access.role_permissions import Need
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, UnconfirmedChangeError, refusal
-from cluster.api.http.consistency import of_leader
-from cluster.api.http.idempotency import Answers
-from cluster.api.http.query_decoding import check_places, decode_query
+from cluster.api.http.consistency import run_with_leader_proof
+from cluster.api.http.idempotency import IdempotentResponses
+from cluster.api.http.query_decoding import check_path_parameters, decode_query
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.http.secret_references_in_body import needs_resolving, resolved_body
 from cluster.machine.audit.trail import NoteAct
@@ -70,7 +70,7 @@ SERVICES = web.AppKey("services", Services)
 BODY_BYTES_MAX = 2 << 20
 # A follower forwards an oversized request without its body, and names the body's size here.
 DROPPED_BYTES_HEADER = "X-Quorate-Dropped-Bytes"
-LARGE_UNKNOWN = 1 << 20  # the assumed size of a body without Content-Length
+UNKNOWN_BODY_BYTES = 1 << 20  # the assumed size of a body without Content-Length
 AUDIT_TARGET_MAX = 200
 AUDIT_SECONDS = 5.0  # The longest time that a response waits for the audit entry of its outcome.
 AUDIT_POLL_SECONDS = 0.02
@@ -105,7 +105,7 @@ class HandlerState(dict[type, Any]):
                 await each.close()
 
 
-KEPT = web.AppKey("kept", HandlerState)
+HANDLER_STATE = web.AppKey("kept", HandlerState)
 
 
 class Call(Generic[B, Q]):
@@ -132,7 +132,7 @@ class Call(Generic[B, Q]):
         return with_tenant(text) if name == "schedule_id" else text
 
     def singleton(self, kind: type[T]) -> T:
-        return self.request.app[KEPT].of(kind)
+        return self.request.app[HANDLER_STATE].of(kind)
 
     def has_disconnected(self) -> bool:
         """Returns whether the client has disconnected."""
@@ -149,7 +149,7 @@ class Header:
     kind: Any = str  # its type, with its limits
 
 
-ONCE_KEY = Header(
+IDEMPOTENCY_KEY_HEADER = Header(
     "Idempotency-Key",
     "A string of your choice. For a day, a repeated request with the same key has no "
     "further effect. It gets the first response again, or 409 `already_applied` if the "
@@ -182,27 +182,28 @@ class Endpoint:
     body_optional: bool = False
     query: type[Query] = Query
     answer: type | None = None
-    also: tuple[ExtraResponse, ...] = ()
-    gives: str = ""  # the media type of an answer that has no struct
+    other_responses: tuple[ExtraResponse, ...] = ()
+    response_media_type: str = ""  # the media type of an answer that has no struct
     media: tuple[str, ...] = ("application/json", "application/msgpack")
     headers: tuple[Header, ...] = ()
     response_headers: tuple[Header, ...] = ()  # extra headers of a successful response
     # The types of the path parameters that are not plain strings.
-    places: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    path_parameters: Mapping[str, Any] = field(default_factory=dict, hash=False)
     local: bool = False  # answered by the node itself, never forwarded
     upgrade: bool = False  # a WebSocket: refused instead of forwarded
     decodes: bool = True  # False: the handler reads the body itself
     large: bool = False  # its body may have all of `request_max_bytes`
     fills_memory: bool = False  # The body has many jobs, so it is read only if memory allows.
-    changes: bool = False  # a partial update: omitted fields keep their values
+    is_partial_update: bool = False  # a partial update: omitted fields keep their values
     forward_timeout_s: float = 30.0  # the read timeout when the request is forwarded
-    for_client: bool = False  # Cancel it when the client disconnects. Reads always are.
-    often: bool = False  # frequently used, so it is matched before similar paths
-    past: bool = False  # reads the history, and reports if that is incomplete
-    hands_over: bool = False  # transfers leadership, so followers keep waiting for the old leader
+    cancels_on_disconnect: bool = False  # Cancel it when the client disconnects. Reads always are.
+    is_frequent: bool = False  # frequently used, so it is matched before similar paths
+    reads_history: bool = False  # reads the history, and reports if that is incomplete
+    # transfers leadership, so followers keep waiting for the old leader
+    transfers_leadership: bool = False
     # Whether the request would do harm if it ran twice, so that its Idempotency-Key must prevent
     # that; or a function of the body that says so. Submissions handle their keys themselves.
-    once: bool | Callable[[Any], bool] = False
+    needs_idempotency: bool | Callable[[Any], bool] = False
     problems: tuple[str, ...] = ()  # codes worth documenting
     compressed: bool = False  # The handler accepts a Content-Encoding, and decompresses the body.
     on_refusal: Callable[[web.Request, ProblemError], None] | None = None  # Called on each error.
@@ -216,11 +217,11 @@ class Endpoint:
         return self.need.is_open or self.path == "/v1/steps"
 
     @property
-    def by_leader(self) -> bool:
+    def is_leader_only(self) -> bool:
         """Whether only the leader may answer, because the request is a write or a dry run."""
         return not (self.local or self.upgrade or issubclass(self.query, ReadQuery))
 
-    def level_of(self, request: web.Request) -> str | None:
+    def consistency_of(self, request: web.Request) -> str | None:
         """Returns the requested consistency level, unvalidated, or None if this is not a read."""
         if not issubclass(self.query, ReadQuery):
             return None
@@ -255,59 +256,71 @@ def _has_required(kind: type[Struct]) -> bool:
 
 
 class Routes:
-    """The endpoints of one resource, in order of definition. `places` gives the types of their path
-    parameters."""
+    """The endpoints of one resource, in order of definition. `path_parameters` gives the types of
+    their path parameters."""
 
-    def __init__(self, tag: str, places: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, tag: str, path_parameters: Mapping[str, Any] | None = None) -> None:
         self._tag = tag
-        self._places = places or {}
-        self._rows: list[Endpoint] = []
+        self._path_parameters = path_parameters or {}
+        self._endpoints: list[Endpoint] = []
 
     def __iter__(self) -> Iterator[Endpoint]:
-        return iter(self._rows)
+        return iter(self._endpoints)
 
     def add(
-        self, method: str, path: str, summary: str, *, need: Need, **more: Any
+        self, method: str, path: str, summary: str, *, need: Need, **extra_options: Any
     ) -> Callable[[F], F]:
         """Registers the decorated function as an endpoint's handler. A GET accepts `consistency`
         unless it is `local` or a WebSocket. A POST to a path with a parameter may omit its body if
         the body has no required field."""
-        is_read = method == "GET" and not (more.get("local") or more.get("upgrade"))
+        is_read = method == "GET" and not (
+            extra_options.get("local") or extra_options.get("upgrade")
+        )
 
         def register(handler: F) -> F:
-            places = {name: kind for name, kind in self._places.items() if f"{{{name}}}" in path}
-            options = {**_options_from_hints(handler), "places": places, **more}
+            path_parameters = {
+                name: kind for name, kind in self._path_parameters.items() if f"{{{name}}}" in path
+            }
+            options = {
+                **_options_from_hints(handler),
+                "path_parameters": path_parameters,
+                **extra_options,
+            }
             if is_read and options["query"] is Query:
                 options["query"] = ReadQuery
             if method == "POST" and "{" in path and options["body"] is not None:
                 options.setdefault("body_optional", not _has_required(options["body"]))
-            if options.get("once"):
-                options["headers"] = (*options.get("headers", ()), ONCE_KEY)
-                repeats = ("idempotency_mismatch", "already_applied")
-                options["problems"] = (*options.get("problems", ()), *repeats)
-            self._rows.append(Endpoint(method, path, handler, summary, self._tag, need, **options))
+            if options.get("needs_idempotency"):
+                options["headers"] = (*options.get("headers", ()), IDEMPOTENCY_KEY_HEADER)
+                idempotency_problems = ("idempotency_mismatch", "already_applied")
+                options["problems"] = (*options.get("problems", ()), *idempotency_problems)
+            self._endpoints.append(
+                Endpoint(method, path, handler, summary, self._tag, need, **options)
+            )
             return handler
 
         return register
 
 
-def _matching_order(row: Endpoint) -> tuple[list[bool], bool]:
-    return ["{" in part for part in row.path.split("/")], not row.often
+def _matching_order(endpoint: Endpoint) -> tuple[list[bool], bool]:
+    return ["{" in part for part in endpoint.path.split("/")], not endpoint.is_frequent
 
 
-def all_rows(package: str, folder: Path, *others: str) -> tuple[Endpoint, ...]:
+def all_endpoints(package: str, folder: Path, *others: str) -> tuple[Endpoint, ...]:
     """Imports every module below `package` and the `others`, and returns their endpoints in
     matching order: fixed path segments before parameters, and frequently used routes before
     similar ones."""
     folders = {package: [str(folder)], **{name: import_module(name).__path__ for name in others}}
-    below = (each for name, paths in folders.items() for each in walk_packages(paths, f"{name}."))
-    modules = (import_module(each.name) for each in below)
-    found = [row for module in modules for row in vars(module).get("routes", ())]
-    return tuple(sorted(found, key=_matching_order))
+    submodules = (
+        each for name, paths in folders.items() for each in walk_packages(paths, f"{name}.")
+    )
+    modules = (import_module(each.name) for each in submodules)
+    endpoints = [endpoint for module in modules for endpoint in vars(module).get("routes", ())]
+    return tuple(sorted(endpoints, key=_matching_order))
 
 
 class RouteLocation(NamedTuple):
-    """A line of places.txt: a route's methods and path, and the module that defines it."""
+    """A line of route_locations.txt: a route's methods and path, and the module that defines it."""
 
     methods: list[str]
     path: str
@@ -316,8 +329,8 @@ class RouteLocation(NamedTuple):
 
 @cache
 def route_locations() -> tuple[RouteLocation, ...]:
-    """Lists all routes in the order of `all_rows`, without importing their modules."""
-    lines = Path(__file__).with_name("places.txt").read_text(encoding="utf-8").splitlines()
+    """Lists all routes in the order of `all_endpoints`, without importing their modules."""
+    lines = Path(__file__).with_name("route_locations.txt").read_text(encoding="utf-8").splitlines()
     rows = map(str.split, lines)
     return tuple(RouteLocation(methods.split(","), path, module) for methods, path, module in rows)
 
@@ -330,25 +343,25 @@ class EndpointHandler:
     """
 
     __slots__ = (
-        *("_body_bytes_max", "_decoder", "_needs_query", "_place", "_services"),
+        *("_body_bytes_max", "_decoder", "_needs_query", "_location", "_services"),
         *("endpoint", "is_loaded"),
     )
     endpoint: Endpoint
 
     # aiohttp wraps handlers that are no coroutine functions, so an instance offers a bound method.
-    def __init__(self, place: RouteLocation, services: Services) -> None:
-        self._place = place
+    def __init__(self, location: RouteLocation, services: Services) -> None:
+        self._location = location
         self._services = services
         self.is_loaded = False
 
     async def load(self) -> None:
         """Imports the endpoint's module in a thread, so that other requests are not blocked."""
-        module = await asyncio.to_thread(import_module, self._place.module)
+        module = await asyncio.to_thread(import_module, self._location.module)
         for row in module.routes:
-            if row.path == self._place.path and row.method in self._place.methods:
-                self._take(row)
+            if row.path == self._location.path and row.method in self._location.methods:
+                self._set_endpoint(row)
 
-    def _take(self, endpoint: Endpoint) -> None:
+    def _set_endpoint(self, endpoint: Endpoint) -> None:
         self._needs_query = _has_required(endpoint.query)
         settings = self._services.settings
         self._body_bytes_max = (
@@ -363,13 +376,15 @@ class EndpointHandler:
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
         endpoint = self.endpoint
-        if endpoint.places:
-            check_places(request.match_info, endpoint.places)
+        if endpoint.path_parameters:
+            check_path_parameters(request.match_info, endpoint.path_parameters)
         if endpoint.fills_memory:
             size = request.content_length
-            with self._services.vitals.taking_in(LARGE_UNKNOWN if size is None else size) as lacks:
-                if lacks is not None:
-                    message = f"{lacks}; nothing was applied: send fewer jobs at a time"
+            with self._services.vitals.reserve_memory(
+                UNKNOWN_BODY_BYTES if size is None else size
+            ) as shortage:
+                if shortage is not None:
+                    message = f"{shortage}; nothing was applied: send fewer jobs at a time"
                     raise ProblemError("memory_full", message)
                 return await self._serve(request)
         return await self._serve(request)
@@ -382,26 +397,26 @@ class EndpointHandler:
             if needs_resolving(request, raw) and not endpoint.keeps_body:
                 raw = await resolved_body(request, raw)
         if decoder is not None:
-            kind = request.headers.get("Content-Type")
-            body = await decoder.read(raw, kind, self._services.clock)
+            content_type = request.headers.get("Content-Type")
+            body = await decoder.read(raw, content_type, self._services.clock)
         query = (
             decode_query(request.query, endpoint.query)
             if request.query_string or self._needs_query
             else endpoint.query()
         )
         call = Call(self._services, request, raw, body, query)
-        if endpoint.need.noted and SIGNER.get():
+        if endpoint.need.audit_action and SIGNER.get():
             return await _audited(call, endpoint.need, self._answer)
         return await self._answer(call)
 
     async def _answer(self, call: Call[Any, Any]) -> web.StreamResponse:
         endpoint = self.endpoint
-        if endpoint.by_leader:
+        if endpoint.is_leader_only:
             call.proof = LeadershipProof(self._services.raft, self._services.proposer)
             handler: Callable[[Any], Awaitable[Any]] = (
-                self._handle_idempotently if endpoint.once else endpoint.handler
+                self._handle_idempotently if endpoint.needs_idempotency else endpoint.handler
             )
-            answer = await of_leader(call.proof, partial(handler, call))
+            answer = await run_with_leader_proof(call.proof, partial(handler, call))
         else:
             answer = await endpoint.handler(call)
         if _is_response(type(answer)):
@@ -415,9 +430,9 @@ class EndpointHandler:
             answer = await endpoint.handler(call)
             return answer if _is_response(type(answer)) else respond(answer, endpoint.status)
 
-        if callable(endpoint.once) and not endpoint.once(call.body):
+        if callable(endpoint.needs_idempotency) and not endpoint.needs_idempotency(call.body):
             return await handle()
-        return await call.singleton(Answers).run_once(
+        return await call.singleton(IdempotentResponses).run_once(
             self._services, call.request, call.raw, handle
         )
 
@@ -446,9 +461,9 @@ async def _audited(
     """Runs an operation that is not a command of the state machine, and records it in the audit
     log. The operation and its entry cannot be committed together. One entry therefore records the
     request, so that a crash cannot hide a change, and a second entry records the outcome."""
-    services, request, action = call.services, call.request, need.noted
-    asked = (await request.read()).decode(errors="replace")  # `call.raw` may contain secrets.
-    target = " ".join([*request.match_info.values(), asked])[:AUDIT_TARGET_MAX]
+    services, request, action = call.services, call.request, need.audit_action
+    body_text = (await request.read()).decode(errors="replace")  # `call.raw` may contain secrets.
+    target = " ".join([*request.match_info.values(), body_text])[:AUDIT_TARGET_MAX]
     entry = partial(NoteAct, SIGNER.get(), target=target)
     was_leader = services.raft.is_leader  # A leader whose lease has expired cannot write.
     if was_leader:

@@ -285,11 +285,11 @@ def problem_of(error: BaseException) -> ProblemError | None:
     if isinstance(error, HistoryError):
         return ProblemError("history_unavailable", str(error))
     if isinstance(error, web.HTTPException):
-        return _of_http(error)
+        return _problem_of_http(error)
     return None
 
 
-def _of_http(error: web.HTTPException) -> ProblemError:
+def _problem_of_http(error: web.HTTPException) -> ProblemError:
     if error.status == 404:
         return ProblemError("not_found", "no resource has this path; see /docs")
     if isinstance(error, web.HTTPMethodNotAllowed):
@@ -301,12 +301,12 @@ def _of_http(error: web.HTTPException) -> ProblemError:
     return ProblemError("bad_request", error.reason or "bad request")
 
 
-def require_level(level: int, needed: int, what: str) -> None:
-    """Raises ProblemError if the cluster's feature level is below `needed`. `what` starts the
-    message, as in "mailboxes need"."""
+def require_level(level: int, needed: int, subject_text: str) -> None:
+    """Raises ProblemError if the cluster's feature level is below `needed`. `subject_text` starts
+    the message, as in "mailboxes need"."""
     if level < needed:
         raise ProblemError(
-            "feature_level", f"{what} feature level {needed}: run `quorate cluster upgrade`"
+            "feature_level", f"{subject_text} feature level {needed}: run `quorate cluster upgrade`"
         )
 
 
@@ -321,11 +321,11 @@ def require_pattern(text: str, pattern: str, rule: str, pointer: str) -> None:
         )
 
 
-def require_rules(request: Any, place: str = "") -> None:
-    """Raises ProblemError for the first validation rule that `request` breaks. `place` is its JSON
-    pointer if it is part of a larger body."""
+def require_rules(request: Any, pointer_prefix: str = "") -> None:
+    """Raises ProblemError for the first validation rule that `request` breaks. `pointer_prefix` is
+    its JSON pointer if it is part of a larger body."""
     if broken := request.RULES.broken(request):
-        raise ProblemError("validation", broken[1], pointer=place + broken[0])
+        raise ProblemError("validation", broken[1], pointer=pointer_prefix + broken[0])
 
 
 def method_not_allowed(methods: Iterable[str]) -> ProblemError:

@@ -24,16 +24,21 @@ from cluster.insight.forecast.forked_forecast_runner import (
     ForecastParameters,
     Forecasts,
 )
-from cluster.insight.forecast.run_simulation import COMING, ForecastResult, QueueResult, RunResult
+from cluster.insight.forecast.run_simulation import (
+    UNKNOWN_ARRIVALS_NOTE,
+    ForecastResult,
+    QueueResult,
+    RunResult,
+)
 from cluster.insight.forecast.worker_pools import RequestedSize, UnknownPoolError, Viewer
-from cluster.machine.access.tenant_task_names import named
+from cluster.machine.access.tenant_task_names import qualified_name
 from quorate.wire import forecast as wire
 from quorate.wire.base import Time
 
 routes = Routes("stats")
 
 CHECK_INTERVAL_S = 0.5  # how often to check that the client is still connected
-LEFT_OUT = ("queue", "task", "schedule")
+EXCLUSION_KINDS = ("queue", "task", "schedule")
 RETRY_S = 5
 HOUR_MS = 3_600_000
 LISTED_MAX = 100
@@ -41,7 +46,9 @@ DIGITS_MAX = 9
 
 # Checked below, where the message can say more.
 PoolText = Annotated[str, Meta(extra_json_schema={"pattern": "^.+=[0-9]+$"})]
-LeftOutText = Annotated[str, Meta(extra_json_schema={"pattern": f"^({'|'.join(LEFT_OUT)}):.+$"})]
+LeftOutText = Annotated[
+    str, Meta(extra_json_schema={"pattern": f"^({'|'.join(EXCLUSION_KINDS)}):.+$"})
+]
 
 
 class ForecastQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
@@ -61,22 +68,24 @@ class ForecastQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
     "/v1/forecast",
     "Forecast when queues drain, and whether schedules and workflows finish in time",
     need=READ_QUEUE,
-    past=True,
+    reads_history=True,
     problems=("unknown_name", "unknown_pool", "overloaded", "history_unavailable"),
 )
 async def get_forecast(call: Call[None, ForecastQuery]) -> wire.ForecastAnswer:
     """The forecast assumes the job arrivals and workers of the last two days, and past run times
     and failure rates. A response may be up to 30 seconds old."""
-    result = await _compute(call, _question(call.query))
+    result = await _compute(call, _parameters_of(call.query))
     return _answer(result, call.query.limit)
 
 
-async def _compute(call: Call[None, ForecastQuery], question: ForecastParameters) -> ForecastResult:
+async def _compute(
+    call: Call[None, ForecastQuery], parameters: ForecastParameters
+) -> ForecastResult:
     services = call.services
     if services.vitals.memory.is_warned:
-        raise ProblemError("overloaded", services.vitals.memory.sentence(), retry_after_s=RETRY_S)
-    asked = call.singleton(Forecasts).ask(question, services.raft, services.history)
-    task = asyncio.ensure_future(asked)
+        raise ProblemError("overloaded", services.vitals.memory.describe(), retry_after_s=RETRY_S)
+    computation = call.singleton(Forecasts).ask(parameters, services.raft, services.history)
+    task = asyncio.ensure_future(computation)
     try:
         while not (await asyncio.wait([task], timeout=CHECK_INTERVAL_S))[0]:
             if call.has_disconnected():
@@ -97,13 +106,13 @@ async def _compute(call: Call[None, ForecastQuery], question: ForecastParameters
 # -- the question ----------------------------------------------------------------------------------
 
 
-def _question(query: ForecastQuery) -> ForecastParameters:
-    wanted = [_parse_pool_size(text) for text in query.pool]
+def _parameters_of(query: ForecastQuery) -> ForecastParameters:
+    pool_sizes = [_parse_pool_size(text) for text in query.pool]
     if query.workers is not None:
-        wanted.append(RequestedSize("", query.workers))
-    principal, without = PRINCIPAL.get(), frozenset(map(_left_out, query.without))
+        pool_sizes.append(RequestedSize("", query.workers))
+    principal, without = PRINCIPAL.get(), frozenset(map(_parse_exclusion, query.without))
     viewer = Viewer(principal.visible_queues, principal.prefix)
-    return ForecastParameters(round(query.hours * HOUR_MS), tuple(wanted), without, viewer)
+    return ForecastParameters(round(query.hours * HOUR_MS), tuple(pool_sizes), without, viewer)
 
 
 def _parse_pool_size(text: str) -> RequestedSize:
@@ -117,10 +126,10 @@ def _parse_pool_size(text: str) -> RequestedSize:
     return RequestedSize(name, min(int(count[:DIGITS_MAX]), wire.WORKERS_MAX))
 
 
-def _left_out(text: str) -> tuple[str, str]:
+def _parse_exclusion(text: str) -> tuple[str, str]:
     kind, _, name = text.partition(":")
-    if kind not in LEFT_OUT or not name:
-        kinds = ", ".join(LEFT_OUT)
+    if kind not in EXCLUSION_KINDS or not name:
+        kinds = ", ".join(EXCLUSION_KINDS)
         raise ProblemError(
             "validation",
             f"the forecast's parameter `without` must start with one of {kinds}, followed by a "
@@ -128,7 +137,7 @@ def _left_out(text: str) -> tuple[str, str]:
         )
     if kind == "task":
         tenant = PRINCIPAL.get().tenant
-        return kind, named(tenant, name) if tenant else name
+        return kind, qualified_name(tenant, name) if tenant else name
     return kind, with_tenant(name)
 
 
@@ -140,47 +149,47 @@ def _answer(result: ForecastResult, limit: int) -> wire.ForecastAnswer:
     return wire.ForecastAnswer(
         time_field(result.at_ms),
         time_field(round(result.at_ms + result.horizon_ms)),
-        [_queue(each) for each in result.queues[:limit]],
-        [_run(each) for each in result.runs[:limit]],
+        [_queue_forecast(each) for each in result.queues[:limit]],
+        [_run_forecast(each) for each in result.runs[:limit]],
         pools[:limit],
         result.waiting,
         _assumptions(result),
     )
 
 
-def _queue(result: QueueResult) -> wire.QueueForecast:
+def _queue_forecast(result: QueueResult) -> wire.QueueForecast:
     """Converts a queue's forecast to its API form. If only future arrivals are unknown, the drain
     time is still shown, with that caveat."""
-    unsure, is_known = [*result.unknown], result.unknown in ([], [COMING])
+    caveats, is_known = [*result.unknown], result.unknown in ([], [UNKNOWN_ARRIVALS_NOTE])
     if result.unlike is not None:
-        came, usual = result.unlike
-        unsure.append(
-            f"arrivals are unusual: {came} jobs came in the last hour, and {usual} in the same "
-            "hour a day before"
+        arrivals, usual_arrivals = result.unlike
+        caveats.append(
+            f"arrivals are unusual: {arrivals} jobs came in the last hour, and {usual_arrivals} in "
+            "the same hour a day before"
         )
-    left = result.left
-    if is_known and (result.empty_ms is not None or left):
-        unsure += result.sample_warnings
+    jobs_left = result.left
+    if is_known and (result.empty_ms is not None or jobs_left):
+        caveats += result.sample_warnings
     return wire.QueueForecast(
         without_tenant(result.queue), result.waiting,
         _time(result.empty_ms) if is_known else None,
-        result.most, _time(result.most_ms), left,
-        round(result.growth, 1) if left and is_known else None,
-        result.held_by or None, result.more_slots if is_known else None, unsure,
+        result.most, _time(result.most_ms), jobs_left,
+        round(result.growth, 1) if jobs_left and is_known else None,
+        result.held_by or None, result.more_slots if is_known else None, caveats,
     )  # fmt: skip
 
 
-def _run(result: RunResult) -> wire.RunForecast:
-    unsure, is_known = [*result.unknown], not result.unknown
+def _run_forecast(result: RunResult) -> wire.RunForecast:
+    caveats, is_known = [*result.unknown], not result.unknown
     if result.waits_for:
-        unsure.append(result.waits_for)
+        caveats.append(result.waits_for)
     elif is_known and (result.end_ms is not None or result.in_time is False):
-        unsure += [*result.guesses, *result.sample_warnings]
+        caveats += [*result.guesses, *result.sample_warnings]
     return wire.RunForecast(
         result.what, without_tenant(result.name), _time(result.start_ms),
         _time(result.end_ms) if is_known else None,
         _time(result.due_ms),
-        result.in_time if is_known else None, result.more_slots if is_known else None, unsure,
+        result.in_time if is_known else None, result.more_slots if is_known else None, caveats,
         _time(result.late_ms) if is_known else None,
     )  # fmt: skip
 
@@ -190,22 +199,24 @@ def _time(at_ms: float | None) -> Time | None:
 
 
 def _assumptions(result: ForecastResult) -> list[str]:
-    found = ["run times, failures and retries stay as they were recently"]
+    assumptions = ["run times, failures and retries stay as they were recently"]
     if result.workers_change:
-        found.append("workers come and go as in the last two days")
+        assumptions.append("workers come and go as in the last two days")
     else:
-        found.append("the number of workers stays as it is now, or as requested")
+        assumptions.append("the number of workers stays as it is now, or as requested")
     if result.knows_day:
-        found.append("in each hour as many new jobs come as in the same hour of the last two days")
+        assumptions.append(
+            "in each hour as many new jobs come as in the same hour of the last two days"
+        )
     else:
-        found.append(
+        assumptions.append(
             "no new jobs come except from schedules, because there is less than a day of history"
         )
     if any(each.what == "schedule" for each in result.runs):
-        found.append(
+        assumptions.append(
             "a scheduled run waits only for the jobs that it calls, or whose unique key "
             "starts with its id"
         )
     if result.is_cut:
-        found.append("there are too many schedules and workflows: some were left out")
-    return found
+        assumptions.append("there are too many schedules and workflows: some were left out")
+    return assumptions

@@ -24,7 +24,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import as_json
 from cluster.machine.shared_value_types import RetrySpec
 from cluster.machine.views import JobView
 from cluster.machine.workers.attempt_cost import Spent, micros
-from cluster.machine.workers.job_requirements import PARTS, Wants
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 from cluster.policy.dispatch import blocking_gates
 from cluster.projections.gate_facts_from_job_view import facts_of
 from quorate.wire import jobs as wire
@@ -48,7 +48,7 @@ def _day_text(day: int) -> str:
 def time_text(epoch_ms: int) -> str | None:
     """Formats a time as RFC 3339 in UTC with milliseconds. Returns None for 0 and for the start
     time of a job that waits for other jobs."""
-    if not epoch_ms or epoch_ms == lifecycle.FOR_JOBS_MS:
+    if not epoch_ms or epoch_ms == lifecycle.BLOCKED_DUE_MS:
         return None
     second, ms = divmod(epoch_ms, 1000)
     day, second = divmod(second, DAY_S)
@@ -94,7 +94,7 @@ def reason_of(view: JobView) -> str | None:
     """Returns the `reason` why a job is pending, or None if it is not pending."""
     if view.state == lifecycle.READY:
         return next(blocking_gates(facts_of(view)), lifecycle.REASON[view.state])
-    if view.run_at_ms == lifecycle.FOR_JOBS_MS:
+    if view.run_at_ms == lifecycle.BLOCKED_DUE_MS:
         return "locks" if view.needs_lock else "dependencies"
     return "waiting" if view.is_away else lifecycle.REASON.get(view.state)
 
@@ -104,9 +104,9 @@ def job_answer(
 ) -> wire.JobView:
     """Returns a live job, dead letter or finished job as clients see it."""
     spec, state = view.spec, view.state
-    tags, maker = split_tags(spec)
+    tags, creator = split_tags(spec)
     text_id = str(view.id)
-    waits = state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
+    is_delayed = state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
     due = time_field(view.run_at_ms)
     return wire.JobView(
         text_id,
@@ -124,7 +124,7 @@ def job_answer(
         tags,  # type: ignore[arg-type]  # a tuple is written like a list
         time_field(view.created_ms),
         due,
-        due if waits else None,
+        due if is_delayed else None,
         time_field(view.started_ms),
         time_field(view.finished_ms),
         worker_text(view.worker_id),
@@ -138,7 +138,7 @@ def job_answer(
         time_field(view.expires_at_ms),
         _total_seconds(view),
         wire.Progress(*progress, time_field(ends_ms)) if progress is not None else None,
-        maker,
+        creator,
         {without_tenant(key.name): key.value for key in view.keys} or None,
         None if view.wants is None else _placement(view.wants, view.unmet),
         *_description_and_metadata(view.notes),
@@ -148,8 +148,8 @@ def job_answer(
 
 def _cost(view: JobView) -> Any:
     spent = view.spent or Spent()
-    known = [use for use in view.uses if use.cpu_us or use.memory_bytes]
-    uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in known]
+    measured = [use for use in view.uses if use.cpu_us or use.memory_bytes]
+    uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in measured]
     return wire.CostAnswer(micros(spent.paid), micros(spent.wasted), uses)
 
 
@@ -161,7 +161,7 @@ def _description_and_metadata(text: bytes) -> tuple[str | None, dict[str, str] |
 
 
 def _placement(wants: Wants, unmet: str) -> Any:
-    resources = {name: amount / PARTS for name, amount in wants.resources}
+    resources = {name: amount / AMOUNT_SCALE for name, amount in wants.resources}
     requires, avoids, prefers = map(dict, (wants.requires, wants.avoids, wants.prefers))
     return wire.PlacementAnswer(resources, requires, avoids, prefers, unmet or None)
 
@@ -175,15 +175,17 @@ def timeline(view: JobView) -> list[TimelineEvent]:
         events.append(TimelineEvent(time_field(a.started_ms), "started", a.number, worker, None))
         detail = _error_text(a.error_type, a.error_message)
         events.append(TimelineEvent(time_field(a.ended_ms), a.outcome, a.number, worker, detail))
-    ended = attempts[-1].number if attempts else 0
-    if view.started_ms and view.attempt > ended:
+    last_ended_attempt = attempts[-1].number if attempts else 0
+    if view.started_ms and view.attempt > last_ended_attempt:
         events.append(
             TimelineEvent(
                 time_field(view.started_ms), "started", view.attempt,
                 worker_text(view.worker_id), None,
             )
         )  # fmt: skip
-    events.append(_last_event(view, bool(ended) and ended == view.attempt))
+    events.append(
+        _last_event(view, bool(last_ended_attempt) and last_ended_attempt == view.attempt)
+    )
     return events
 
 

@@ -22,7 +22,7 @@ from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, parse_cursor
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
@@ -46,7 +46,7 @@ from quorate.wire.limits import RATE_TEXT, KeyPauseRequest, LimitChange, LimitRe
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label
 
 PERIOD_MS_MAX = 30 * UNITS_MS["d"]
-_decode_place = msgspec.json.Decoder(tuple[str, str]).decode
+_decode_cursor_position = msgspec.json.Decoder(tuple[str, str]).decode
 _RATE = re.compile(r"\s*(\d{1,10})\s*/\s*(\d{0,7})\s*([smhd])\s*", re.ASCII)
 
 routes = Routes("limits", {"key": Label, "value": Label})
@@ -112,7 +112,10 @@ class ExtraLimitSettings(TypedDict, total=False):
 
 
 def limit_command(
-    services: Services, subject: Subject, change: LimitChange, **more: Unpack[ExtraLimitSettings]
+    services: Services,
+    subject: Subject,
+    change: LimitChange,
+    **extra_settings: Unpack[ExtraLimitSettings],
 ) -> SetLimit | None:
     """Builds the `SetLimit` command, or returns None if nothing is set. Raises ProblemError."""
     old = views.limit(services.raft.state, subject)
@@ -123,22 +126,25 @@ def limit_command(
             "the concurrency limit must be at least 1, because with 0 nothing would ever run: "
             "pause it instead",
         )
-    if more.get("probe_ms") and not more.get("breaker", old.breaker):
+    if extra_settings.get("probe_ms") and not extra_settings.get("breaker", old.breaker):
         raise validation_error(
             "/probe_seconds", "probe_seconds needs a circuit breaker: set `breaker` too"
         )
-    if rate is None and concurrency is UNSET and not more:
+    if rate is None and concurrency is UNSET and not extra_settings:
         return None
     require_level(services.raft.feature_level, LEVEL_6, "limits need")
-    most = None if concurrency is UNSET else concurrency or 0
-    return SetLimit(*subject, most, rate, **more)
+    max_running = None if concurrency is UNSET else concurrency or 0
+    return SetLimit(*subject, max_running, rate, **extra_settings)
 
 
 async def set_limit(
-    services: Services, subject: Subject, change: LimitChange, **more: Unpack[ExtraLimitSettings]
+    services: Services,
+    subject: Subject,
+    change: LimitChange,
+    **extra_settings: Unpack[ExtraLimitSettings],
 ) -> Limit:
     """Applies a change to a limit and returns the resulting limit. Raises ProblemError."""
-    command = limit_command(services, subject, change, **more)
+    command = limit_command(services, subject, change, **extra_settings)
     if command is not None:
         await propose(services, command)
     return views.limit(services.raft.state, subject)
@@ -148,23 +154,23 @@ async def set_limit(
 
 
 def limit_answer(services: Services, limit: Limit) -> LimitView:
-    running = views.running_with(services.raft.state, limit.subject) if limit.value else None
+    running = views.running_count(services.raft.state, limit.subject) if limit.value else None
     return LimitView(
         without_tenant(limit.name), limit.value or None, limit.concurrency or None,
         rate_text(limit.rate),
         limit.rate.burst or None, limit.weight or None, bool(limit.paused_ms),
-        limit.note or None, running, *breaker_texts(services, limit),
+        limit.note or None, running, *breaker_fields(services, limit),
     )  # fmt: skip
 
 
-def breaker_texts(
+def breaker_fields(
     services: Services, limit: Limit
 ) -> tuple[int | None, float | None, datetime | None]:
     """Returns a circuit breaker's failure threshold, probe interval in seconds and opening time."""
-    found = views.breaker(services.raft.state, limit.subject)
-    pause_ms = (limit.probe_ms or PROBE_MS) if limit.breaker else 0
-    opened_ms = found.opened_ms if found is not None else 0
-    return limit.breaker or None, pause_ms / 1000 or None, time_field(opened_ms)
+    breaker = views.breaker(services.raft.state, limit.subject)
+    probe_ms = (limit.probe_ms or PROBE_MS) if limit.breaker else 0
+    opened_ms = breaker.opened_ms if breaker is not None else 0
+    return limit.breaker or None, probe_ms / 1000 or None, time_field(opened_ms)
 
 
 def subject_of(call: Call[Any, Any]) -> Subject:
@@ -185,7 +191,7 @@ def subject_of(call: Call[Any, Any]) -> Subject:
 @routes.add("GET", "/v1/limits", "List the limits of keys", need=READ_TENANT)
 async def list_limits(call: Call[None, PageQuery]) -> Page[LimitView]:
     services, limit, cursor = call.services, call.query.limit, call.query.cursor
-    after = place_in(cursor, b"l", _decode_place) if cursor else ("", "")
+    after = parse_cursor(cursor, b"l", _decode_cursor_position) if cursor else ("", "")
     search = pages.key_limits(services.raft.state, PRINCIPAL.get().prefix, after, limit + 1)
     found = await Slices(services.clock).run(search)
     last = found[limit - 1] if len(found) > limit else None
@@ -202,9 +208,11 @@ def _limit_response(call: Call[None, Query]) -> LimitView:
 async def _put(call: Call[LimitRequest, Query]) -> LimitView:
     body, subject = call.body, subject_of(call)
     change = LimitChange(body.concurrency, body.rate, body.burst)
-    more = ExtraLimitSettings(weight=body.weight or 0, breaker=body.breaker or 0)
-    more["probe_ms"] = int((body.probe_seconds or 0) * 1000)
-    return limit_answer(call.services, await set_limit(call.services, subject, change, **more))
+    extra_settings = ExtraLimitSettings(weight=body.weight or 0, breaker=body.breaker or 0)
+    extra_settings["probe_ms"] = int((body.probe_seconds or 0) * 1000)
+    return limit_answer(
+        call.services, await set_limit(call.services, subject, change, **extra_settings)
+    )
 
 
 async def _set_paused(call: Call[Any, Any], paused: bool, note: str = "") -> LimitView:
@@ -303,5 +311,7 @@ async def delete_value_limit(call: Call[None, Query]) -> None:
 
 
 async def _remove_limit(call: Call[None, Query]) -> None:
-    none = ExtraLimitSettings(weight=0, breaker=0, probe_ms=0)
-    await set_limit(call.services, subject_of(call), LimitChange(None, None, None), **none)
+    cleared_settings = ExtraLimitSettings(weight=0, breaker=0, probe_ms=0)
+    await set_limit(
+        call.services, subject_of(call), LimitChange(None, None, None), **cleared_settings
+    )

@@ -17,7 +17,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.job_dependencies import require_links
-from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, parse_cursor
 from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
@@ -31,7 +31,7 @@ from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, Label
 
 routes = Routes("locks")
 
-LEAVING_S = 5.0
+RELEASE_TIMEOUT_S = 5.0
 
 
 class OwnerQuery(Query, forbid_unknown_fields=True, frozen=True):
@@ -44,11 +44,11 @@ class LocksQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     cursor: Annotated[str, Meta(max_length=6 * KEY_CHARACTERS_MAX)] = ""
 
 
-NOBODY = Holder("", 0, 0, 0, 0)
+NO_HOLDER = Holder("", 0, 0, 0, 0)
 
 
-def _answer(row: Lock, owner: str = "") -> wire.LockView:
-    one = row.find(owner) or (row.holders[0] if row.holders else NOBODY)
+def _lock_view(row: Lock, owner: str = "") -> wire.LockView:
+    holder = row.find(owner) or (row.holders[0] if row.holders else NO_HOLDER)
     holders = [
         wire.LockHolder(
             each.owner, each.fence, time_field(each.since_ms), time_field(each.expires_ms),
@@ -57,9 +57,10 @@ def _answer(row: Lock, owner: str = "") -> wire.LockView:
         for each in row.holders
     ]  # fmt: skip
     return wire.LockView(
-        without_tenant(row.name), one.owner, one.fence, time_field(one.since_ms),
-        time_field(one.expires_ms),
-        one.ttl_ms / 1000, [each.owner for each in row.queue], row.size, max(row.free, 0), holders,
+        without_tenant(row.name), holder.owner, holder.fence, time_field(holder.since_ms),
+        time_field(holder.expires_ms),
+        holder.ttl_ms / 1000, [each.owner for each in row.queue], row.size, max(row.free, 0),
+        holders,
     )  # fmt: skip
 
 
@@ -72,11 +73,11 @@ def _name(call: Call[Any, Any]) -> str:
 )
 async def list_locks(call: Call[None, LocksQuery]) -> Page[wire.LockView]:
     limit, cursor = call.query.limit, call.query.cursor
-    after = place_in(cursor, b"n", bytes.decode) if cursor else ""
+    after = parse_cursor(cursor, b"n", bytes.decode) if cursor else ""
     search = views.locks(call.services.raft.state, PRINCIPAL.get().prefix, after, limit + 1)
     rows = await Slices(call.services.clock).run(search)
-    more = cursor_of(b"n" + rows[limit - 1].name.encode()) if len(rows) > limit else None
-    return Page([_answer(row) for row in rows[:limit]], more)
+    next_cursor = cursor_of(b"n" + rows[limit - 1].name.encode()) if len(rows) > limit else None
+    return Page([_lock_view(row) for row in rows[:limit]], next_cursor)
 
 
 @routes.add(
@@ -86,7 +87,7 @@ async def get_lock(call: Call[None, Query]) -> wire.LockView:
     row = views.lock(call.services.raft.state, _name(call))
     if row is None:
         raise ProblemError("unknown_lock", "nobody has this lock")
-    return _answer(row)
+    return _lock_view(row)
 
 
 @routes.add(
@@ -94,7 +95,7 @@ async def get_lock(call: Call[None, Query]) -> wire.LockView:
     "/v1/locks/{name}",
     "Acquire a lock or wait for it; for its current owner, renew it",
     need=SUBMIT_QUEUE,
-    places={"name": Label},
+    path_parameters={"name": Label},
     forward_timeout_s=330.0,
     problems=("locked", "lock_circle", "feature_level"),
 )
@@ -105,25 +106,25 @@ async def take_lock(call: Call[wire.LockRequest, Query]) -> wire.LockView:
     command = AcquireLock(name, body.owner, to_ms(body.ttl_seconds), until_ms)
     result = await services.proposer.propose(command)
     if result is Rejected.CONFLICT:
-        circle = " -> ".join(
+        cycle = " -> ".join(
             map(without_tenant, views.lock_circle(services.raft.state, name, body.owner))
         )
         raise ProblemError(
             "lock_circle",
             f"the lock owner {body.owner!r} would wait for itself (a deadlock) through the locks "
-            f"{circle}",
+            f"{cycle}",
         )
     if isinstance(result, Locked) and result.ticket:
-        await _wait(call, name, result.ticket)
+        await _wait_for_grant(call, name, result.ticket)
     elif not isinstance(result, Locked):
         await propose(services, command)  # raises the error for the rejection
     row = views.lock(services.raft.state, name)
     if row is None or row.find(body.owner) is None:
-        raise _locked(row)
-    return _answer(row, body.owner)
+        raise _locked_error(row)
+    return _lock_view(row, body.owner)
 
 
-async def _wait(call: Call[wire.LockRequest, Query], name: str, ticket: int) -> None:
+async def _wait_for_grant(call: Call[wire.LockRequest, Query], name: str, ticket: int) -> None:
     """Waits until the lock is granted. On timeout or disconnect, leaves the lock's wait queue."""
     services, body = call.services, call.body
     is_granted = False
@@ -132,12 +133,12 @@ async def _wait(call: Call[wire.LockRequest, Query], name: str, ticket: int) -> 
             is_granted = await services.waiters.granted(name, body.owner, ticket, body.wait_seconds)
     finally:
         if not is_granted:
-            leaving = services.proposer.propose(ReleaseLock(name, body.owner))
-            async with asyncio.timeout(LEAVING_S):
-                await asyncio.shield(asyncio.ensure_future(leaving))
+            release = services.proposer.propose(ReleaseLock(name, body.owner))
+            async with asyncio.timeout(RELEASE_TIMEOUT_S):
+                await asyncio.shield(asyncio.ensure_future(release))
 
 
-def _locked(row: Lock | None) -> ProblemError:
+def _locked_error(row: Lock | None) -> ProblemError:
     if row is None or row.free > 0:
         return ProblemError("locked", "the lock was held and has just been released: try again")
     if row.size > 1:
@@ -165,7 +166,7 @@ def _locked(row: Lock | None) -> ProblemError:
     "/v1/locks/{name}",
     "Renew a lock",
     need=SUBMIT_QUEUE,
-    places={"name": Label},
+    path_parameters={"name": Label},
     problems=("lock_lost",),
 )
 async def renew_lock(call: Call[wire.LockRenewal, Query]) -> wire.LockView:
@@ -174,7 +175,7 @@ async def renew_lock(call: Call[wire.LockRenewal, Query]) -> wire.LockView:
     row = views.lock(call.services.raft.state, name)
     if row is None or row.find(body.owner) is None:
         raise ProblemError("lock_lost", "the lock was released right after it was renewed")
-    return _answer(row, body.owner)
+    return _lock_view(row, body.owner)
 
 
 @routes.add(
@@ -182,7 +183,7 @@ async def renew_lock(call: Call[wire.LockRenewal, Query]) -> wire.LockView:
     "/v1/locks/{name}",
     "Set how many owners may hold a lock at the same time",
     need=OPERATE_QUEUE,
-    places={"name": Label},
+    path_parameters={"name": Label},
     problems=("feature_level",),
 )
 async def resize_lock(call: Call[wire.LockSize, Query]) -> wire.LockView:
@@ -190,7 +191,7 @@ async def resize_lock(call: Call[wire.LockSize, Query]) -> wire.LockView:
     services, name = call.services, _name(call)
     require_links(services)
     await propose(services, SizeLock(name, call.body.size))
-    return _answer(views.lock(services.raft.state, name) or Lock(name))
+    return _lock_view(views.lock(services.raft.state, name) or Lock(name))
 
 
 @routes.add(
@@ -198,7 +199,7 @@ async def resize_lock(call: Call[wire.LockSize, Query]) -> wire.LockView:
     "/v1/locks/{name}",
     "Release a lock, or stop waiting for it",
     need=SUBMIT_QUEUE,
-    places={"name": Label},
+    path_parameters={"name": Label},
     problems=("lock_lost",),
 )
 async def give_back(call: Call[None, OwnerQuery]) -> None:

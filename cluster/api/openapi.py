@@ -21,7 +21,7 @@ TAGS_FIRST = (
     *("workers", "cluster", "stats", "health", "access", "alerts"),
 )
 TAGS_LAST = ("documentation", "dashboard", "lab")
-REPLACED = frozenset(("CallbackRequest",))  # A PATCH replaces these objects as a whole.
+REPLACED_BY_PATCH = frozenset(("CallbackRequest",))  # A PATCH replaces these objects as a whole.
 HEADER_REF = "#/components/headers/{name}"
 PATH_PARAMETER = re.compile(r"{(\w+)}")
 PATH_ID = re.compile(r"{(\w+)_id}")
@@ -30,13 +30,13 @@ DESCRIPTION = (
     "durations are in seconds, and ids are opaque strings. Errors are problem documents "
     "(RFC 9457) with a stable `code`."
 )
-EVERY = (
+COMMON_HEADERS = (
     Header(INDEX_HEADER, "How many entries of the log the answering node has applied.", int),
     Header(LEADER_HEADER, "The address of the leader, if one is known."),
 )
-PAST = Header(HISTORY_HEADER, HISTORY_TEXT)
+HISTORY_STATUS = Header(HISTORY_HEADER, HISTORY_TEXT)
 LOCATION = Header("Location", "The URL of the created resource.")
-PAUSE = Header("Retry-After", "Seconds after which to try again.", int)
+RETRY_AFTER = Header("Retry-After", "Seconds after which to try again.", int)
 # The response header that each of these request headers can cause.
 RESPONSE_HEADER_OF = {
     "Idempotency-Key": Header(
@@ -50,82 +50,86 @@ RESPONSE_HEADER_OF = {
 
 def build_document(table: Iterable[Endpoint], version: str) -> dict[str, Any]:
     """Builds the OpenAPI document for these endpoints."""
-    rows = sorted(table, key=_tag_order)
+    endpoints = sorted(table, key=_tag_order)
     types: list[Any] = [Problem, str]
-    for row in rows:
-        types += [t for t in (row.body, row.answer, row.query) if t is not None]
-        types += [other.answer for other in row.also]
-        types += [header.kind for header in row.headers] + list(row.places.values())
+    for endpoint in endpoints:
+        types += [t for t in (endpoint.body, endpoint.answer, endpoint.query) if t is not None]
+        types += [other.answer for other in endpoint.other_responses]
+        types += [header.kind for header in endpoint.headers] + list(
+            endpoint.path_parameters.values()
+        )
     schemas, components = schemas_of(types)
     by_type = {repr(t): schema for t, schema in zip(types, schemas, strict=True)}
     paths: dict[str, dict[str, Any]] = {}
-    for row in rows:
-        paths.setdefault(row.path, {})[row.method.lower()] = _operation(row, by_type, components)
+    for endpoint in endpoints:
+        paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(
+            endpoint, by_type, components
+        )
     _tuples_as_lists(components)
-    used = {row.query.__name__ for row in rows} | {"Query"}
+    query_types = {endpoint.query.__name__ for endpoint in endpoints} | {"Query"}
     return {
         "openapi": "3.1.0",
         "info": {"title": "Quorate", "version": version, "description": DESCRIPTION},
         "paths": paths,
         "components": {
-            "schemas": {k: v for k, v in components.items() if k not in used},
-            "headers": {header.name: _header(header) for header in _all_headers(rows)},
+            "schemas": {k: v for k, v in components.items() if k not in query_types},
+            "headers": {header.name: _header(header) for header in _all_headers(endpoints)},
             "securitySchemes": {"key": {"type": "http", "scheme": "bearer"}},
         },
     }
 
 
-def _tag_order(row: Endpoint) -> tuple[bool, int]:
-    known = row.tag in TAGS_FIRST
-    return row.tag in TAGS_LAST, TAGS_FIRST.index(row.tag) if known else len(TAGS_FIRST)
+def _tag_order(endpoint: Endpoint) -> tuple[bool, int]:
+    known = endpoint.tag in TAGS_FIRST
+    return endpoint.tag in TAGS_LAST, TAGS_FIRST.index(endpoint.tag) if known else len(TAGS_FIRST)
 
 
 def _operation(
-    row: Endpoint, by_type: dict[str, Any], components: dict[str, Any]
+    endpoint: Endpoint, by_type: dict[str, Any], components: dict[str, Any]
 ) -> dict[str, Any]:
     operation: dict[str, Any] = {
-        "operationId": row.handler.__name__,
-        "summary": row.summary,
-        "tags": [row.tag],
-        "parameters": _parameters(row, by_type, components),
-        "responses": _responses(row, by_type),
+        "operationId": endpoint.handler.__name__,
+        "summary": endpoint.summary,
+        "tags": [endpoint.tag],
+        "parameters": _parameters(endpoint, by_type, components),
+        "responses": _responses(endpoint, by_type),
     }
     notes = []
-    need = row.need
+    need = endpoint.need
     operation["security"] = [] if need.is_open else [{"key": []}, {}]
-    if row.local:
+    if endpoint.local:
         notes.append("The node that receives this request answers it without forwarding.")
-    if row.handler.__doc__:
-        notes.append(row.handler.__doc__)
+    if endpoint.handler.__doc__:
+        notes.append(endpoint.handler.__doc__)
     operation["description"] = "\n\n".join([*notes, need.text()])
-    if row.body is not None:
-        schema = by_type[repr(row.body)]
-        if row.changes:
-            schema = _patch_variant(row.body.__name__, components)
+    if endpoint.body is not None:
+        schema = by_type[repr(endpoint.body)]
+        if endpoint.is_partial_update:
+            schema = _patch_variant(endpoint.body.__name__, components)
         operation["requestBody"] = {
-            "required": not row.body_optional,
-            "content": {media: {"schema": schema} for media in row.media},
+            "required": not endpoint.body_optional,
+            "content": {media: {"schema": schema} for media in endpoint.media},
         }
     return operation
 
 
 def _parameters(
-    row: Endpoint, by_type: dict[str, Any], components: dict[str, Any]
+    endpoint: Endpoint, by_type: dict[str, Any], components: dict[str, Any]
 ) -> list[dict[str, Any]]:
     parameters: list[dict[str, Any]] = [
         {
             "name": name,
             "in": "path",
             "required": True,
-            "schema": by_type[repr(row.places.get(name, str))],
+            "schema": by_type[repr(endpoint.path_parameters.get(name, str))],
         }
-        for name in PATH_PARAMETER.findall(row.path)
+        for name in PATH_PARAMETER.findall(endpoint.path)
     ]
-    query = components[row.query.__name__]
+    query = components[endpoint.query.__name__]
     for name, schema in query["properties"].items():
         is_required = {"required": True} if name in query.get("required", ()) else {}
         parameters.append({"name": name, "in": "query", **is_required, "schema": schema})
-    for header in row.headers:
+    for header in endpoint.headers:
         parameters.append(
             {
                 "name": header.name,
@@ -137,23 +141,25 @@ def _parameters(
     return parameters
 
 
-def _problems(row: Endpoint) -> set[str]:
+def _problems(endpoint: Endpoint) -> set[str]:
     """Returns an endpoint's error codes: the declared ones and those implied by its properties."""
-    codes = {*row.problems}
-    if not row.need.is_open:
+    codes = {*endpoint.problems}
+    if not endpoint.need.is_open:
         codes |= {"unauthorized", "forbidden"}
-    if row.body is not None:
+    if endpoint.body is not None:
         codes |= {"invalid_json", "validation", "payload_too_large", "unsupported_encoding"}
-    if row.query.__struct_fields__:
+    if endpoint.query.__struct_fields__:
         codes.add("validation")
-    if row.method != "GET":
+    if endpoint.method != "GET":
         codes.add("cross_origin")
-    for resource in PATH_ID.findall(row.path):
-        if row.method != "PUT" or not row.path.endswith(f"{{{resource}_id}}"):  # PUT creates it
+    for resource in PATH_ID.findall(endpoint.path):
+        if endpoint.method != "PUT" or not endpoint.path.endswith(
+            f"{{{resource}_id}}"
+        ):  # PUT creates it
             codes.add(f"unknown_{resource}")
-    if row.by_leader:
+    if endpoint.is_leader_only:
         codes |= {"no_quorum", "overloaded", "disk_full", "outcome_unknown"}
-    elif issubclass(row.query, ReadQuery):
+    elif issubclass(endpoint.query, ReadQuery):
         codes.add("no_quorum")
     return codes
 
@@ -162,14 +168,14 @@ def _header_refs(headers: Iterable[Header]) -> dict[str, Any]:
     return {header.name: {"$ref": HEADER_REF.format(name=header.name)} for header in headers}
 
 
-def _all_headers(rows: list[Endpoint]) -> list[Header]:
+def _all_headers(endpoints: list[Endpoint]) -> list[Header]:
     return [
-        *EVERY,
+        *COMMON_HEADERS,
         LOCATION,
-        PAUSE,
-        PAST,
+        RETRY_AFTER,
+        HISTORY_STATUS,
         *RESPONSE_HEADER_OF.values(),
-        *chain(*(row.response_headers for row in rows)),
+        *chain(*(endpoint.response_headers for endpoint in endpoints)),
     ]
 
 
@@ -178,52 +184,56 @@ def _header(header: Header) -> dict[str, Any]:
     return {"description": header.description, "schema": {"type": kind}}
 
 
-def _responses(row: Endpoint, by_type: dict[str, Any]) -> dict[str, Any]:
-    responses = _successes(row, by_type)
+def _responses(endpoint: Endpoint, by_type: dict[str, Any]) -> dict[str, Any]:
+    responses = _successes(endpoint, by_type)
     problem = {PROBLEM_TYPE: {"schema": by_type[repr(Problem)]}}
     by_status: dict[int, list[str]] = {}
-    for code in sorted(_problems(row)):
+    for code in sorted(_problems(endpoint)):
         by_status.setdefault(KINDS[code].status, []).append(code)
     for status, codes in sorted(by_status.items()):
-        again = any(KINDS[code].retry_after_s for code in codes)
+        is_retryable = any(KINDS[code].retry_after_s for code in codes)
         responses[str(status)] = {
             "description": " or ".join(codes),
-            "headers": _header_refs([*EVERY, PAUSE] if again else EVERY),
+            "headers": _header_refs(
+                [*COMMON_HEADERS, RETRY_AFTER] if is_retryable else COMMON_HEADERS
+            ),
             "content": problem,
         }
     responses["default"] = {
         "description": "A problem",
-        "headers": _header_refs([*EVERY, PAUSE]),
+        "headers": _header_refs([*COMMON_HEADERS, RETRY_AFTER]),
         "content": problem,
     }
     return responses
 
 
-def _successes(row: Endpoint, by_type: dict[str, Any]) -> dict[str, Any]:
-    descriptions: dict[int, list[str]] = {row.status: [row.summary]}
-    schemas: dict[int, list[Any]] = {row.status: []}
-    if row.answer is not None:
-        schemas[row.status].append(by_type[repr(row.answer)])
-    for other in row.also:
+def _successes(endpoint: Endpoint, by_type: dict[str, Any]) -> dict[str, Any]:
+    descriptions: dict[int, list[str]] = {endpoint.status: [endpoint.summary]}
+    schemas: dict[int, list[Any]] = {endpoint.status: []}
+    if endpoint.answer is not None:
+        schemas[endpoint.status].append(by_type[repr(endpoint.answer)])
+    for other in endpoint.other_responses:
         descriptions.setdefault(other.status, []).append(other.when)
         schemas.setdefault(other.status, []).append(by_type[repr(other.answer)])
     common = [
-        *EVERY,
-        *row.response_headers,
-        *(RESPONSE_HEADER_OF[h.name] for h in row.headers if h.name in RESPONSE_HEADER_OF),
+        *COMMON_HEADERS,
+        *endpoint.response_headers,
+        *(RESPONSE_HEADER_OF[h.name] for h in endpoint.headers if h.name in RESPONSE_HEADER_OF),
     ]
     successes: dict[str, Any] = {}
     for status, texts in descriptions.items():
-        place = (LOCATION,) if status == 201 else ()
-        headers = _header_refs([*common, *place])
+        location_headers = (LOCATION,) if status == 201 else ()
+        headers = _header_refs([*common, *location_headers])
         success: dict[str, Any] = {"description": ". ".join(texts), "headers": headers}
-        if found := schemas[status]:
-            schema = found[0] if len(found) == 1 else {"anyOf": found}
+        if body_schemas := schemas[status]:
+            schema = body_schemas[0] if len(body_schemas) == 1 else {"anyOf": body_schemas}
             success["content"] = {"application/json": {"schema": schema}}
-        elif row.gives:
-            success["content"] = {row.gives: _untyped_body(row.gives)}
-        if row.past:
-            headers.update(_header_refs([PAST]))
+        elif endpoint.response_media_type:
+            success["content"] = {
+                endpoint.response_media_type: _untyped_body(endpoint.response_media_type)
+            }
+        if endpoint.reads_history:
+            headers.update(_header_refs([HISTORY_STATUS]))
         successes[str(status)] = success
     return successes
 
@@ -252,33 +262,33 @@ def _tuples_as_lists(schema: Any) -> None:
 def _patch_variant(name: str, components: dict[str, Any]) -> dict[str, Any]:
     """Returns a reference to the PATCH variant of a component. No field is required or has a
     default, and null resets a field. Nested objects get the same treatment."""
-    changed = f"{name}Changes"
-    if changed not in components:
-        kind = components[name]
-        components[changed] = {
-            "title": changed,
+    variant_name = f"{name}Changes"
+    if variant_name not in components:
+        original = components[name]
+        components[variant_name] = {
+            "title": variant_name,
             "type": "object",
             "properties": {
-                field: _changing_field(schema, components)
-                for field, schema in kind["properties"].items()
+                field: _patch_field_schema(schema, components)
+                for field, schema in original["properties"].items()
             },
             "additionalProperties": False,
         }
-    return {"$ref": REF.format(name=changed)}
+    return {"$ref": REF.format(name=variant_name)}
 
 
-def _changing_field(schema: dict[str, Any], components: dict[str, Any]) -> dict[str, Any]:
+def _patch_field_schema(schema: dict[str, Any], components: dict[str, Any]) -> dict[str, Any]:
     common = {key: value for key, value in schema.items() if key not in ("default", "anyOf")}
     kinds = schema.get("anyOf")
     if kinds is None:
         kinds, common = [common], {}
-    changed = [_changing_object(kind, components) for kind in kinds if kind != {"type": "null"}]
+    changed = [_patch_object_schema(kind, components) for kind in kinds if kind != {"type": "null"}]
     return {**common, "anyOf": [*changed, {"type": "null"}]}
 
 
-def _changing_object(kind: dict[str, Any], components: dict[str, Any]) -> dict[str, Any]:
+def _patch_object_schema(kind: dict[str, Any], components: dict[str, Any]) -> dict[str, Any]:
     name = kind.get("$ref", "").rpartition("/")[2]
-    if name in REPLACED or "properties" not in components.get(name, {}):
+    if name in REPLACED_BY_PATCH or "properties" not in components.get(name, {}):
         return kind
     return _patch_variant(name, components)
 
@@ -292,57 +302,57 @@ def _changing_object(kind: dict[str, Any], components: dict[str, Any]) -> dict[s
 # renamed. Request schemas get the rules that relate their fields.
 
 REF = "#/components/schemas/{name}"
-_REFERRED = re.compile(r'(?<="\$ref":"#/components/schemas/)[^"]+')
+_REFERENCED_NAME = re.compile(r'(?<="\$ref":"#/components/schemas/)[^"]+')
 # Matches a `type` that is redundant next to `enum` or `$ref`.
-_TYPED = re.compile(r'("enum":\[[^\]]*\]|"\$ref":"[^"]*"),"type":"\w+"')
+_REDUNDANT_TYPE = re.compile(r'("enum":\[[^\]]*\]|"\$ref":"[^"]*"),"type":"\w+"')
 _GENERIC = re.compile(r"(\w+)\[(\w+)\]")
 _NOT_IN_KEY = re.compile(r"[^a-zA-Z0-9._-]")
-_SHOWN = re.compile("(Answer|Summary)$")
-_LISTS = {Page.__name__: "sPage", Items.__name__: "sAnswer"}
+_VIEW_SUFFIX = re.compile("(Answer|Summary)$")
+_LIST_SUFFIXES = {Page.__name__: "sPage", Items.__name__: "sAnswer"}
 
 
 def schemas_of(types: list[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Returns the schema of each type, and the components that those schemas refer to."""
-    asked = [*types, *_below(ReadAsDict)]
-    schemas, components = msgspec.json.schema_components(asked, ref_template=REF)
-    structs = _structs(asked)
+    all_types = [*types, *_all_subclasses(ReadAsDict)]
+    schemas, components = msgspec.json.schema_components(all_types, ref_template=REF)
+    structs = _structs(all_types)
     classes = {key: _class_of(key, schema["title"], structs) for key, schema in components.items()}
     for key, kind in classes.items():
         rules: Rules | None = getattr(kind, "RULES", None)
         if kind is not None and rules and (found := rules.schemas(kind)):
             components[key]["allOf"] = found
-    names = {key: _complete(schema, classes[key]) for key, schema in components.items()}
+    names = {key: _finish_schema(schema, classes[key]) for key, schema in components.items()}
     _require_distinct(names)
     text = msgspec.json.encode(
         (schemas[: len(types)], {names[key]: components[key] for key in components})
     )
-    plain = _TYPED.sub(r"\1", text.decode())
-    renamed = _REFERRED.sub(lambda found: names[found[0]], plain)
-    made: tuple[list[dict[str, Any]], dict[str, Any]] = msgspec.json.decode(renamed)
-    return made
+    plain = _REDUNDANT_TYPE.sub(r"\1", text.decode())
+    renamed = _REFERENCED_NAME.sub(lambda found: names[found[0]], plain)
+    result: tuple[list[dict[str, Any]], dict[str, Any]] = msgspec.json.decode(renamed)
+    return result
 
 
 def _structs(types: Iterable[Any]) -> set[type]:
     """Returns every struct class among these types or nested in them."""
     found: set[type] = set()
-    left: list[Any] = list(msgspec.inspect.multi_type_info(types))
-    while left:
-        each = left.pop()
+    pending: list[Any] = list(msgspec.inspect.multi_type_info(types))
+    while pending:
+        each = pending.pop()
         if isinstance(each, (list, tuple)):
-            left += each
+            pending += each
         elif isinstance(each, (msgspec.inspect.Type, msgspec.inspect.Field)):
             if isinstance(each, msgspec.inspect.StructType):
                 if each.cls in found:
                     continue
                 found.add(each.cls)
-            left += msgspec.structs.astuple(each)
+            pending += msgspec.structs.astuple(each)
     return found
 
 
-def _below(kind: type[Answer]) -> Iterator[type[Answer]]:
+def _all_subclasses(kind: type[Answer]) -> Iterator[type[Answer]]:
     for each in kind.__subclasses__():
         yield each
-        yield from _below(each)
+        yield from _all_subclasses(each)
 
 
 def _class_of(key: str, title: str, structs: set[Any]) -> Any:
@@ -367,17 +377,17 @@ def _path(kind: type) -> str:
 def _require_distinct(names: dict[str, str]) -> None:
     """Raises ValueError if two classes would be the same component, where one would replace the
     other."""
-    first: dict[str, str] = {}
+    key_by_name: dict[str, str] = {}
     for key, name in names.items():
-        if first.setdefault(name, key) != key:
+        if key_by_name.setdefault(name, key) != key:
             raise ValueError(
-                f"the classes {first[name]} and {key} are both called {name} in the OpenAPI "
+                f"the classes {key_by_name[name]} and {key} are both called {name} in the OpenAPI "
                 "document: rename one, or give one class another name with its attribute "
                 "COMPONENT"
             )
 
 
-def _complete(schema: dict[str, Any], struct: Any) -> str:
+def _finish_schema(schema: dict[str, Any], struct: Any) -> str:
     """Sets the title and required fields of a response schema. Returns the component's name."""
     kind = get_origin(struct) or struct
     if kind is None or not issubclass(kind, Answer):
@@ -385,12 +395,16 @@ def _complete(schema: dict[str, Any], struct: Any) -> str:
     if kind is struct:
         schema["title"] = _name(kind)
     else:
-        schema["title"] = _SHOWN.sub("", _name(get_args(struct)[0])) + _LISTS[kind.__name__]
+        schema["title"] = (
+            _VIEW_SUFFIX.sub("", _name(get_args(struct)[0])) + _LIST_SUFFIXES[kind.__name__]
+        )
         del schema["description"]  # It describes the generic list type.
     if not kind.__struct_config__.omit_defaults:
         _require_all(schema)
-    elif always := [name for name, each in schema["properties"].items() if "default" not in each]:
-        schema["required"] = always
+    elif required_fields := [
+        name for name, each in schema["properties"].items() if "default" not in each
+    ]:
+        schema["required"] = required_fields
     return str(schema["title"])
 
 

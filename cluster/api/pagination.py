@@ -13,7 +13,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, ReadQuery
 from cluster.api.errors import refusal
-from cluster.api.jobs.lookup_and_listing import cursor_of, fitting_answers, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, items_fitting_page, parse_cursor
 from cluster.machine.base.dict_with_sorted_index import Search
 from cluster.machine.base.named_resources import NamedRows
 from cluster.machine.command_results import Rejected
@@ -37,13 +37,13 @@ class NamesQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     cursor: Annotated[str, Meta(max_length=CURSOR_CHARACTERS_MAX)] = ""
 
 
-async def in_slices(services: Services, answers: Iterable[T]) -> list[T]:
+async def collect_in_slices(services: Services, answers: Iterable[T]) -> list[T]:
     """Collects an unpaged list, and lets other tasks run between its items."""
-    made, slices = list[T](), Slices(services.clock)
+    items, slices = list[T](), Slices(services.clock)
     for each in answers:
-        made.append(each)
+        items.append(each)
         await slices.step()
-    return made
+    return items
 
 
 async def page_by_name(
@@ -51,21 +51,21 @@ async def page_by_name(
     query: NamesQuery,
     find: Callable[[str, int], Search[list[T]]],
     name_of: Callable[[T], str],
-    answer: Callable[[T], A],
+    to_view: Callable[[T], A],
 ) -> tuple[list[A], str | None]:
     """Returns one page and the cursor of the next. `find(after, n)` searches for n items after a
     name. Raises ProblemError for an invalid cursor."""
-    after = place_in(query.cursor, b"n", bytes.decode) if query.cursor else ""
+    after = parse_cursor(query.cursor, b"n", bytes.decode) if query.cursor else ""
     limit = query.limit or UNPAGED_LIMIT
     found = await Slices(services.clock).run(find(after, limit + 1))
-    shown = await fitting_answers(services, map(answer, found[:limit]))
-    if len(shown) == len(found):
-        return shown, None
-    return shown, cursor_of(b"n" + name_of(found[len(shown) - 1]).encode())
+    items = await items_fitting_page(services, map(to_view, found[:limit]))
+    if len(items) == len(found):
+        return items, None
+    return items, cursor_of(b"n" + name_of(found[len(items) - 1]).encode())
 
 
 async def page_of_rows(
-    call: Call[None, NamesQuery], table: NamedRows[Any], answer: Callable[[Any], A]
+    call: Call[None, NamesQuery], table: NamedRows[Any], to_view: Callable[[Any], A]
 ) -> Page[A]:
     """Returns one page of a table that is keyed by name, limited to the caller's tenant."""
 
@@ -73,7 +73,7 @@ async def page_of_rows(
         yield
         return table.page(PRINCIPAL.get().prefix, after, limit)
 
-    return Page(*await page_by_name(call.services, call.query, find, lambda row: row.name, answer))
+    return Page(*await page_by_name(call.services, call.query, find, lambda row: row.name, to_view))
 
 
 def named_row(call: Call[Any, Any], table: NamedRows[R]) -> R:

@@ -12,9 +12,9 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.finished_job_peer_lookup import statuses
+from cluster.api.jobs.finished_job_peer_lookup import statuses_from_peers
 from cluster.api.jobs.lookup_and_listing import parse_job_id
-from cluster.api.payload_store_name_prefixes import marks_of
+from cluster.api.payload_store_name_prefixes import file_prefixes_of
 from cluster.machine import views
 from quorate.wire.large_value_store import (
     StoredFilesAnswer,
@@ -37,11 +37,11 @@ DAY_SECONDS = 86_400
 )
 async def get_store(call: Call[None, Query]) -> StoreView:
     services = call.services
-    settings, marks = services.settings, marks_of(services)
+    settings, marks = services.settings, file_prefixes_of(services)
     return StoreView(
         settings.payload_max_bytes,
         marks.own,
-        marks.cleans,
+        marks.cleanup_prefix,
         time_field(services.raft.state.now_ms),
         settings.history_retention_days * DAY_SECONDS,
     )
@@ -52,7 +52,7 @@ async def get_store(call: Call[None, Query]) -> StoreView:
     "/v1/store/jobs",
     "Report which jobs the cluster no longer keeps, so that their files can be deleted",
     need=WORK,
-    past=True,
+    reads_history=True,
     problems=("history_unavailable",),
 )
 async def forgotten_jobs(call: Call[StoredJobsRequest, Query]) -> StoredJobsAnswer:
@@ -64,16 +64,18 @@ async def forgotten_jobs(call: Call[StoredJobsRequest, Query]) -> StoredJobsAnsw
     if not services.history.is_complete:
         return StoredJobsAnswer(complete=False)
     # An id that was never issued may come from before this cluster was restored to a backup.
-    given = [job_id for job_id in ids if views.is_known(services.raft.state, job_id)]
-    gone = _without_live(services, given)
-    ended = await services.history.ids.known(gone)
-    gone = [job_id for job_id in gone if job_id not in ended]
-    if gone:  # Other nodes may keep a job for minutes or hours longer, and still show it.
+    issued = [job_id for job_id in ids if views.was_issued(services.raft.state, job_id)]
+    forgotten = _without_live(services, issued)
+    in_history = await services.history.ids.existing(forgotten)
+    forgotten = [job_id for job_id in forgotten if job_id not in in_history]
+    if forgotten:  # Other nodes may keep a job for minutes or hours longer, and still show it.
         request = call.request
-        there = await statuses(request, services, request.app[SESSION], [*map(str, gone)])
-        gone = [job_id for job_id in gone if str(job_id) not in there]
+        on_peers = await statuses_from_peers(
+            request, services, request.app[SESSION], [*map(str, forgotten)]
+        )
+        forgotten = [job_id for job_id in forgotten if str(job_id) not in on_peers]
     # A job may have been retried in the meantime.
-    return StoredJobsAnswer([str(job_id) for job_id in _without_live(services, gone)])
+    return StoredJobsAnswer([str(job_id) for job_id in _without_live(services, forgotten)])
 
 
 def _without_live(services: Services, job_ids: Sequence[int]) -> list[int]:
@@ -93,15 +95,19 @@ def _without_live(services: Services, job_ids: Sequence[int]) -> list[int]:
 async def used(call: Call[StoredFilesRequest, Query]) -> StoredFilesAnswer:
     """Files that the caller may not clean up are always reported as in use."""
     services, files = call.services, call.body.files
-    cleans = marks_of(services).cleans
-    own = {each for each in files if cleans and each.startswith(cleans)}
-    keys, found = services.data_keys, set[str]()
+    cleanup_prefix = file_prefixes_of(services).cleanup_prefix
+    cleanable = {each for each in files if cleanup_prefix and each.startswith(cleanup_prefix)}
+    keys, in_use = services.data_keys, set[str]()
     try:
-        if own:
+        if cleanable:
             async with services.full_scan_lock:
-                found = await used_files(services.raft, keys.decrypt if keys.is_on else None, own)
+                in_use = await used_files(
+                    services.raft, keys.decrypt if keys.is_on else None, cleanable
+                )
     except (StateScanError, OSError) as error:
         raise ProblemError("overloaded", str(error)) from None
-    if marks_of(services).cleans != cleans:  # A split has removed references during the scan.
-        own = set()
-    return StoredFilesAnswer([each for each in files if each in found or each not in own])
+    if (
+        file_prefixes_of(services).cleanup_prefix != cleanup_prefix
+    ):  # A split has removed references during the scan.
+        cleanable = set()
+    return StoredFilesAnswer([each for each in files if each in in_use or each not in cleanable])

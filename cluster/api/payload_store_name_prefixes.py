@@ -12,34 +12,36 @@ from typing import NamedTuple
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.consensus.members.incarnation import is_named
+from cluster.consensus.members.incarnation import is_incarnation_id
 from cluster.machine.splits import splits
 
 INCARNATION_DIGITS, TENANT_DIGITS = 10, 6
 
 
-class Marks(NamedTuple):
+class FilePrefixes(NamedTuple):
     """A caller's file name prefixes in the external payload store. `own` starts the names of the
-    files that the caller writes, and `cleans` those of the files that it may clean up.
+    files that the caller writes, and `cleanup_prefix` those of the files that it may clean up.
     """
 
     own: str
-    cleans: str
+    cleanup_prefix: str
 
 
-def marks_of(services: Services) -> Marks:
+def file_prefixes_of(services: Services) -> FilePrefixes:
     """Returns the caller's prefixes. Both are empty if the cluster's incarnation has no name, as in
     clusters created by older releases."""
     incarnation, tenant = services.raft.consensus.members().incarnation, PRINCIPAL.get().tenant
-    if not is_named(incarnation):
-        return Marks("", "")
+    if not is_incarnation_id(incarnation):
+        return FilePrefixes("", "")
     # After a split, this cluster no longer sees every reference to the files that it has written.
-    if cuts := splits(services.raft.state).cut():
+    if cuts := splits(services.raft.state).handed_over():
         incarnation = f"{incarnation} split {cuts[-1].number}"
-    of_incarnation = _digits(f"life {incarnation}", INCARNATION_DIGITS)
-    own = of_incarnation + _digits(f"tenant {tenant} of {incarnation}", TENANT_DIGITS)
-    return Marks(own, own if tenant else of_incarnation)
+    incarnation_prefix = _hash_prefix(f"life {incarnation}", INCARNATION_DIGITS)
+    write_prefix = incarnation_prefix + _hash_prefix(
+        f"tenant {tenant} of {incarnation}", TENANT_DIGITS
+    )
+    return FilePrefixes(write_prefix, write_prefix if tenant else incarnation_prefix)
 
 
-def _digits(text: str, count: int) -> str:
+def _hash_prefix(text: str, count: int) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:count]

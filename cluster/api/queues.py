@@ -20,7 +20,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, parse_cursor
 from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts, live_by_filter
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
 from cluster.api.limits import ExtraLimitSettings, limit_command, set_limit
@@ -28,18 +28,18 @@ from cluster.api.pagination import CURSOR_CHARACTERS_MAX
 from cluster.api.shared_query_types import PageQuery
 from cluster.api.undo.begin_undoable_operation import open_undo
 from cluster.machine import views
-from cluster.machine.access.tenant_task_names import OF_TENANT
+from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR
 from cluster.machine.base import pagination as pages
 from cluster.machine.commands import CancelJobs
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_6, LEVEL_9
 from cluster.machine.limits.table import Limit, Subject, rate_text
-from cluster.machine.queue_and_task_controls import EVERY, Kind, SetControl
+from cluster.machine.queue_and_task_controls import ALL_QUEUES, Kind, SetControl
 from cluster.machine.views import JobFilter, QueueView
 from quorate.wire import queues as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
 
-LINES_MANY = 1_000
+INLINE_LINES_MAX = 1_000
 
 routes = Routes("queues", {"name": Label})
 
@@ -53,34 +53,34 @@ class QueuesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 # -- answers -------------------------------------------------------------------------------------
 
 
-def _queue(services: Services, view: QueueView, due_ms: int | None) -> wire.QueueView:
+def _queue_view(services: Services, view: QueueView, due_ms: int | None) -> wire.QueueView:
     setting = views.control(services.raft.state, "queue", view.name)
     limit = views.limit(services.raft.state, Subject("queue", view.name))
-    waits_ms = max(services.clock.now_ms() - due_ms, 0) if due_ms is not None else None
+    oldest_wait_ms = max(services.clock.now_ms() - due_ms, 0) if due_ms is not None else None
     return wire.QueueView(
         without_tenant(view.name), view.scheduled, view.ready, view.retrying, view.running,
-        waits_ms / 1000 if waits_ms is not None else None,
+        oldest_wait_ms / 1000 if oldest_wait_ms is not None else None,
         bool(setting.paused_ms), time_field(setting.paused_ms), setting.note or None,
-        setting.jobs_max or None, *limit_texts(limit), without_tenant(limit.fair_by) or None,
+        setting.jobs_max or None, *limit_fields(limit), without_tenant(limit.fair_by) or None,
         limit.weight or None, limit.aging_ms / 1000 or None, limit.by_deadline,
         without_tenant(limit.sticky_by) or None,
     )  # fmt: skip
 
 
-def limit_texts(limit: Limit) -> tuple[int | None, str | None, int | None]:
+def limit_fields(limit: Limit) -> tuple[int | None, str | None, int | None]:
     return limit.concurrency or None, rate_text(limit.rate), limit.rate.burst or None
 
 
-async def _answers(services: Services, found: list[QueueView]) -> list[wire.QueueView]:
+async def _queue_views(services: Services, found: list[QueueView]) -> list[wire.QueueView]:
     """Builds the API form of queues. With many keys, a thread finds the oldest ready jobs."""
     lines, oldest = services.ready.oldest_of([view.name for view in found])
-    due_ms = await asyncio.to_thread(oldest) if lines > LINES_MANY else oldest()
-    return [_queue(services, view, due_ms.get(view.name)) for view in found]
+    due_ms = await asyncio.to_thread(oldest) if lines > INLINE_LINES_MAX else oldest()
+    return [_queue_view(services, view, due_ms.get(view.name)) for view in found]
 
 
 def name_of(call: Call[Any, Any]) -> str:
     name = call.path("name")
-    if name == EVERY and PRINCIPAL.get().prefix:
+    if name == ALL_QUEUES and PRINCIPAL.get().prefix:
         raise ProblemError(
             "validation",
             "a tenant's key cannot address all queues at once: a tenant pauses its queues one by "
@@ -97,14 +97,14 @@ def name_of(call: Call[Any, Any]) -> str:
 @routes.add("GET", "/v1/queues", "List the queues by name", need=READ_QUEUE)
 async def list_queues(call: Call[None, QueuesQuery]) -> Page[wire.QueueView]:
     services, limit, cursor = call.services, call.query.limit, call.query.cursor
-    after = place_in(cursor, b"n", bytes.decode) if cursor else ""
+    after = parse_cursor(cursor, b"n", bytes.decode) if cursor else ""
     search = pages.known_queues(
-        services.raft.state, after, limit + 1, *PRINCIPAL.get().seen_names()
+        services.raft.state, after, limit + 1, *PRINCIPAL.get().visible_names()
     )
     names = await Slices(services.clock).run(search)
-    more = cursor_of(b"n" + names[limit - 1].encode()) if len(names) > limit else None
+    next_cursor = cursor_of(b"n" + names[limit - 1].encode()) if len(names) > limit else None
     found = [views.queue(services.raft.state, name) for name in names[:limit]]
-    return Page(await _answers(services, found), more)
+    return Page(await _queue_views(services, found), next_cursor)
 
 
 @routes.add("GET", "/v1/queues/{name}", "Show a queue", need=READ_QUEUE)
@@ -114,7 +114,7 @@ async def get_queue(call: Call[None, Query]) -> wire.QueueView:
 
 async def _queue_response(services: Services, name: str) -> wire.QueueView:
     """Returns the API form of one queue. An unused queue is shown as empty."""
-    (answer,) = await _answers(services, [views.queue(services.raft.state, name)])
+    (answer,) = await _queue_views(services, [views.queue(services.raft.state, name)])
     return answer
 
 
@@ -127,18 +127,20 @@ async def _queue_response(services: Services, name: str) -> wire.QueueView:
 )
 async def change_queue(call: Call[wire.QueueChange, Query]) -> wire.QueueView:
     name, jobs_max = name_of(call), call.body.jobs_max
-    more = _extra_settings(call.body)
+    extra_settings = _extra_settings(call.body)
     limits = jobs_max, call.body.concurrency, call.body.rate, call.body.burst
-    if name == EVERY and (more or any(each is not UNSET for each in limits)):
+    if name == ALL_QUEUES and (extra_settings or any(each is not UNSET for each in limits)):
         raise ProblemError(
             "validation",
             "all queues together can only be paused: set limits on one queue at a time",
         )
-    bound = None if jobs_max is UNSET else jobs_max or 0
+    new_jobs_max = None if jobs_max is UNSET else jobs_max or 0
     subject = Subject("queue", name)
-    limit_command(call.services, subject, call.body, **more)  # validates before any change
-    await set_control(call.services, "queue", name, call.body, bound)
-    await set_limit(call.services, subject, call.body, **more)
+    limit_command(
+        call.services, subject, call.body, **extra_settings
+    )  # validates before any change
+    await set_control(call.services, "queue", name, call.body, new_jobs_max)
+    await set_limit(call.services, subject, call.body, **extra_settings)
     return await _queue_response(call.services, name)
 
 
@@ -175,22 +177,22 @@ async def resume_queue(call: Call[Empty, Query]) -> wire.QueueView:
     "/v1/queues/{name}/purge",
     "Cancel the pending jobs of a queue",
     need=OPERATE_QUEUE,
-    once=True,
+    needs_idempotency=True,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQueue:
-    services, wanted = call.services, JobFilter("pending", name_of(call))
-    if wanted.queue == EVERY:
+    services, job_filter = call.services, JobFilter("pending", name_of(call))
+    if job_filter.queue == ALL_QUEUES:
         raise ProblemError(
             "validation",
             "all queues cannot be purged at once: purge the queues one by one, by their names",
         )
-    chosen = await live_by_filter(services, wanted)
-    valid = chosen.valid()
-    undo = await open_undo(services, "purge queue", len(valid), call.body.undo)
+    selection = await live_by_filter(services, job_filter)
+    job_ids = selection.valid_ids()
+    undo = await open_undo(services, "purge queue", len(job_ids), call.body.undo)
     command = CancelJobs([], "its queue was purged", undo.id, only_pending=True)
-    codes = await cancel_in_parts(services, command, valid)
-    return wire.PurgedQueue(codes.count(0), chosen.more, undo.response_id(codes))
+    codes = await cancel_in_parts(services, command, job_ids)
+    return wire.PurgedQueue(codes.count(0), selection.more, undo.response_id(codes))
 
 
 # -- saying it -----------------------------------------------------------------------------------
@@ -198,18 +200,18 @@ async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQ
 
 def _extra_settings(change: wire.QueueChange) -> ExtraLimitSettings:
     """Returns the fairness and ordering settings that the request changes."""
-    more = ExtraLimitSettings()
+    settings = ExtraLimitSettings()
     if change.fair_by is not UNSET:
-        more["fair_by"] = with_tenant(change.fair_by or "")
+        settings["fair_by"] = with_tenant(change.fair_by or "")
     if change.weight is not UNSET:
-        more["weight"] = change.weight or 0
+        settings["weight"] = change.weight or 0
     if change.aging_seconds is not UNSET:
-        more["aging_ms"] = int((change.aging_seconds or 0) * 1000)
+        settings["aging_ms"] = int((change.aging_seconds or 0) * 1000)
     if change.by_deadline is not UNSET:
-        more["by_deadline"] = change.by_deadline
+        settings["by_deadline"] = change.by_deadline
     if change.sticky_by is not UNSET:
-        more["sticky_by"] = with_tenant(change.sticky_by or "")
-    return more
+        settings["sticky_by"] = with_tenant(change.sticky_by or "")
+    return settings
 
 
 def note_of(request: wire.QueuePauseRequest) -> str | UnsetType:
@@ -221,9 +223,13 @@ async def set_control(
 ) -> None:
     if change.paused is UNSET and change.note is UNSET and jobs_max is None:
         return
-    needed = LEVEL_9 if OF_TENANT in name else LEVEL_6 if name == EVERY else LEVEL_5
+    required_level = (
+        LEVEL_9 if TENANT_SEPARATOR in name else LEVEL_6 if name == ALL_QUEUES else LEVEL_5
+    )
     require_level(
-        services.raft.feature_level, needed, "pausing queues or tasks and setting jobs_max need"
+        services.raft.feature_level,
+        required_level,
+        "pausing queues or tasks and setting jobs_max need",
     )
     command = SetControl(
         kind,

@@ -2,6 +2,6 @@
 
 from pathlib import Path
 
-from cluster.api.endpoint_framework import all_rows
+from cluster.api.endpoint_framework import all_endpoints
 
-TABLE = all_rows("cluster.api", Path(__file__).parent, "cluster.cells")
+TABLE = all_endpoints("cluster.api", Path(__file__).parent, "cluster.cells")

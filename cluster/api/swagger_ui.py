@@ -17,7 +17,7 @@ from cluster.api.access.role_permissions import OPEN
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.http.static_files import packed
+from cluster.api.http.static_files import load_compressed
 from cluster.api.openapi import build_document
 from cluster.consensus_settings import release
 
@@ -31,13 +31,13 @@ FILES = {
     "page.css": "text/css; charset=utf-8",
 }
 # Swagger UI sets style attributes while it draws; scripts come from this origin only.
-POLICY = (
+CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; "
     "img-src 'self' data:; font-src 'self' data:; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-SECURITY = {
-    "Content-Security-Policy": POLICY,
+SECURITY_HEADERS = {
+    "Content-Security-Policy": CONTENT_SECURITY_POLICY,
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
 }
@@ -65,10 +65,10 @@ class Document:
     def __init__(self) -> None:
         self._body = b""
         self._etag = ""
-        self._building = asyncio.Lock()
+        self._build_lock = asyncio.Lock()
 
     async def get(self) -> tuple[bytes, str]:
-        async with self._building:
+        async with self._build_lock:
             if not self._body:  # in a thread, as it takes a quarter of a second
                 self._body = await asyncio.to_thread(self._build)
                 self._etag = f'"{hashlib.sha256(self._body).hexdigest()[:16]}"'
@@ -85,7 +85,7 @@ class Document:
     "/openapi.json",
     "Describe this API as OpenAPI 3.1",
     need=OPEN,
-    gives="application/json",
+    response_media_type="application/json",
     local=True,
 )
 async def get_openapi(call: Call[None, Query]) -> web.Response:
@@ -96,9 +96,16 @@ async def get_openapi(call: Call[None, Query]) -> web.Response:
     return web.Response(body=body, headers=headers)
 
 
-@routes.add("GET", "/docs", "Show this API in a browser", need=OPEN, gives="text/html", local=True)
+@routes.add(
+    "GET",
+    "/docs",
+    "Show this API in a browser",
+    need=OPEN,
+    response_media_type="text/html",
+    local=True,
+)
 async def get_docs(call: Call[None, Query]) -> web.Response:
-    headers = {"Content-Type": "text/html; charset=utf-8", **SECURITY}
+    headers = {"Content-Type": "text/html; charset=utf-8", **SECURITY_HEADERS}
     return web.Response(body=PAGE, headers=headers)
 
 
@@ -107,19 +114,19 @@ async def get_docs(call: Call[None, Query]) -> web.Response:
     "/docs/{file}",
     "Get a script or stylesheet of the /docs page",
     need=OPEN,
-    gives="text/*",
+    response_media_type="text/*",
     local=True,
 )
 async def get_docs_file(call: Call[None, Query]) -> web.Response:
     name = call.path("file")
     if name not in FILES:
         raise ProblemError("not_found", "the /docs page has no file with this name")
-    body = packed(STATIC / name).body
+    body = load_compressed(STATIC / name).body
     headers = {
         "Content-Type": FILES[name],
         "Cache-Control": "public, max-age=86400",
         "Vary": "Accept-Encoding",
-        **SECURITY,
+        **SECURITY_HEADERS,
     }
     if "gzip" in call.request.headers.get("Accept-Encoding", ""):
         return web.Response(body=body, headers={**headers, "Content-Encoding": "gzip"})

@@ -35,7 +35,7 @@ from cluster.api.jobs.declared_task_defaults import (
 )
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import callback_of
-from cluster.api.schedules.task_defaults_sync import follow_at_once
+from cluster.api.schedules.task_defaults_sync import sync_schedules_now
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.task_declarations import (
@@ -55,7 +55,7 @@ NO_OPTIONS = TaskOptions()
 _encode = msgspec.json.Encoder(order="deterministic").encode
 
 
-class Writing(asyncio.Lock):
+class DeclarationLock(asyncio.Lock):
     """The lock that serializes updates of task declarations. Each update reads, merges and writes
     rows, and many workers may start at the same time.
     """
@@ -81,16 +81,19 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
         await slices.step()
     changed: dict[str, None] = {}
     for tenant, names in _task_chunks([*queues], [*tasks]):
-        async with call.singleton(Writing):
+        async with call.singleton(DeclarationLock):
             commands: dict[str, PutDeclaration] = {}
             for task in names:
                 await slices.step()
                 new = _variant(services, request, tenant, queues[tenant], tasks[task])
                 old = variants_of(services, tenant, task)
-                merged = _merged(old, new, replaces=request.replace)
+                merged = _merge_variants(old, new, replaces=request.replace)
                 if merged is None:
                     continue
-                if len(definition := _fitting(merged, tenant, new.queues)) > DEFINITION_BYTES_MAX:
+                if (
+                    len(definition := _encode_within_limit(merged, tenant, new.queues))
+                    > DEFINITION_BYTES_MAX
+                ):
                     detail = (
                         f"The options of task {task} were not stored: with the names of its queues "
                         f"they exceed {DEFINITION_BYTES_MAX:,} bytes. Declare smaller options."
@@ -106,7 +109,7 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
                 refused.append(wire.NotDeclared(task, problem.code, detail))
             else:
                 changed[task] = None
-    await follow_at_once(services, changed)
+    await sync_schedules_now(services, changed)
     return wire.DeclareAnswer([*changed], refused)
 
 
@@ -121,8 +124,8 @@ def _task_chunks(
 def _by_tenant(services: Services, queues: Sequence[str]) -> dict[str, tuple[str, ...]]:
     """Returns the worker's queues by tenant, as a worker without a tenant may serve several. Raises
     ProblemError for a queue that the key may not use."""
-    for place, queue in enumerate(queues):
-        check_label(queue, f"/queues/{place}")
+    for position, queue in enumerate(queues):
+        check_label(queue, f"/queues/{position}")
     found: dict[str, set[str]] = {}
     for queue in served_queues(queues):
         tenant, name = tenant_and_queue(services, queue.removeprefix(PRINCIPAL.get().prefix))
@@ -160,7 +163,7 @@ def _validated_options(
         for name in FOLLOW_UPS if _is_confined() else ():
             follow_up = getattr(options, name)
             if follow_up is not None:
-                pinned = _pinned(follow_up, request)
+                pinned = _with_explicit_queues(follow_up, request)
                 if pinned is None:
                     detail = (
                         f"The option {name} of task {task} was not stored: it starts a job in a "
@@ -171,10 +174,10 @@ def _validated_options(
         # A cost may belong to a key that only the submitter knows.
         keys = options.keys or {}
         costs = {key: cost for key, cost in (options.costs or {}).items() if key in keys}
-        served = served_queues(request.queues[:1])[0].removeprefix(PRINCIPAL.get().prefix)
-        fields = {**asdict(options), "queue": served, "costs": costs}
-        given = {name: value for name, value in fields.items() if value is not None}
-        callback_of(CallbackRequest(name=task, **given), "", services.settings)
+        first_queue = served_queues(request.queues[:1])[0].removeprefix(PRINCIPAL.get().prefix)
+        fields = {**asdict(options), "queue": first_queue, "costs": costs}
+        explicit_options = {name: value for name, value in fields.items() if value is not None}
+        callback_of(CallbackRequest(name=task, **explicit_options), "", services.settings)
     except ProblemError as problem:
         raise problem.with_pointer_prefix(f"/tasks/{escape(task)}") from None
     return options
@@ -199,14 +202,20 @@ def _require_readable(text: bytes) -> None:
         ) from None
 
 
-def _pinned(job: CallbackRequest, request: wire.DeclareRequest) -> CallbackRequest | None:
+def _with_explicit_queues(
+    job: CallbackRequest, request: wire.DeclareRequest
+) -> CallbackRequest | None:
     """Returns a declared follow-up job with explicit queues, also in its own follow-ups, so that no
     other declaration can move it. The result is None if the caller's queue-scoped API key may not
     use one of these queues.
     """
     principal, declared = PRINCIPAL.get(), request.tasks.get(job.name or "", NO_OPTIONS)
     queue = job.queue if job.queue is not UNSET else declared.queue or DEFAULT_QUEUE
-    inner = {name: _pinned(each, request) for name in FOLLOW_UPS if (each := getattr(job, name))}
+    inner = {
+        name: _with_explicit_queues(each, request)
+        for name in FOLLOW_UPS
+        if (each := getattr(job, name))
+    }
     if not principal.sees(principal.prefix + queue) or None in inner.values():
         return None
     return replace(job, queue=queue, **inner)
@@ -252,38 +261,42 @@ def _variant_identity(variant: Variant) -> tuple[bytes, bool, bool]:
     return _encode(variant.options), variant.routes, variant.confined
 
 
-def _merged(old: Variants, new: Variant, *, replaces: bool) -> Variants | None:
+def _merge_variants(old: Variants, new: Variant, *, replaces: bool) -> Variants | None:
     """Merges a worker's declaration into a task's stored options, which are kept per set of queues.
     Returns all variants with the new one last, or None if nothing changes.
     """
     if not old and new.options == NO_OPTIONS:
         return None
-    meaning, queues = _variant_identity(new), set(new.queues)
-    same = {queue for each in old if _variant_identity(each) == meaning for queue in each.queues}
-    taken = {queue for each in old for queue in each.queues}
+    identity, queues = _variant_identity(new), set(new.queues)
+    unchanged_queues = {
+        queue for each in old if _variant_identity(each) == identity for queue in each.queues
+    }
+    declared_queues = {queue for each in old for queue in each.queues}
     if not replaces:
-        queues = set() if ANY in taken else queues - taken
+        queues = set() if ANY in declared_queues else queues - declared_queues
     elif ANY in queues:
-        queues |= taken
-    if queues <= same:
+        queues |= declared_queues
+    if queues <= unchanged_queues:
         return None
     others = [
-        replace(each, queues=left)
+        replace(each, queues=remaining_queues)
         for each in old
-        if (left := tuple(queue for queue in each.queues if queue not in queues))
+        if (remaining_queues := tuple(queue for queue in each.queues if queue not in queues))
     ]
-    kept = [queue for each in others if _variant_identity(each) == meaning for queue in each.queues]
-    others = [each for each in others if _variant_identity(each) != meaning]
-    return (*others, replace(new, queues=(*kept, *sorted(queues))))
+    equal_queues = [
+        queue for each in others if _variant_identity(each) == identity for queue in each.queues
+    ]
+    others = [each for each in others if _variant_identity(each) != identity]
+    return (*others, replace(new, queues=(*equal_queues, *sorted(queues))))
 
 
-def _fitting(variants: Variants, tenant: str, offer: Sequence[str]) -> bytes:
+def _encode_within_limit(variants: Variants, tenant: str, worker_queues: Sequence[str]) -> bytes:
     """Returns the definition to store. If it is too large, the queues that were declared longest
     ago are dropped, as far as the key may use them: some programs name a queue after each
     machine."""
     text, principal, prefix = _encode(variants), PRINCIPAL.get(), prefix_of(tenant)
-    kept, current = list(variants), {DEFAULT_QUEUE, *offer}
-    for place, variant in enumerate(variants):
+    trimmed, current = list(variants), {DEFAULT_QUEUE, *worker_queues}
+    for position, variant in enumerate(variants):
         excess = len(text) - DEFINITION_BYTES_MAX
         if excess <= 0:
             break
@@ -294,8 +307,8 @@ def _fitting(variants: Variants, tenant: str, offer: Sequence[str]) -> bytes:
                 excess -= len(queue.encode()) + len('"",')
             else:
                 queues.append(queue)
-        kept[place] = replace(variant, queues=tuple(queues))
-        text = _encode([each for each in kept if each.queues])
+        trimmed[position] = replace(variant, queues=tuple(queues))
+        text = _encode([each for each in trimmed if each.queues])
     return text
 
 

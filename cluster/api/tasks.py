@@ -20,14 +20,14 @@ from cluster.api.errors import require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.limits import ExtraLimitSettings, breaker_texts, limit_command, set_limit
+from cluster.api.limits import ExtraLimitSettings, breaker_fields, limit_command, set_limit
 from cluster.api.pagination import NamesQuery, page_by_name
-from cluster.api.queues import limit_texts, note_of, set_control
-from cluster.api.schedules.task_defaults_sync import follow_at_once
+from cluster.api.queues import limit_fields, note_of, set_control
+from cluster.api.schedules.task_defaults_sync import sync_schedules_now
 from cluster.api.task_declarations import declared_views, queue_view
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.access.tenant_task_names import OF_TENANT, named
+from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR, qualified_name
 from cluster.machine.base import pagination as pages
 from cluster.machine.feature_level_support import LEVEL_9, LEVEL_12
 from cluster.machine.limits.table import Subject
@@ -47,29 +47,29 @@ class TasksQuery(NamesQuery, forbid_unknown_fields=True, frozen=True):
 
 
 def _extra_settings(change: wire.NameChange) -> ExtraLimitSettings:
-    more = ExtraLimitSettings()
+    settings = ExtraLimitSettings()
     if change.breaker is not UNSET:
-        more["breaker"] = change.breaker or 0
+        settings["breaker"] = change.breaker or 0
     if change.probe_seconds is not UNSET:
-        more["probe_ms"] = int((change.probe_seconds or 0) * 1000)
-    return more
+        settings["probe_ms"] = int((change.probe_seconds or 0) * 1000)
+    return settings
 
 
 def task_of(call: Call[Any, Any]) -> str:
     """Returns the name under which the pauses and limits of the task in the URL are stored. The
     name includes the tenant, if there is one.
     """
-    given, principal, state = call.path("name"), PRINCIPAL.get(), call.services.raft.state
-    tenant, task = principal.tenant, given
+    url_name, principal, state = call.path("name"), PRINCIPAL.get(), call.services.raft.state
+    tenant, task = principal.tenant, url_name
     if tenant:
         require_level(state.level, LEVEL_9, "pausing and limiting the tasks of one tenant needs")
     elif state.level >= LEVEL_9:
-        tenant, _, task = given.partition(".")
-        if not task or tenant not in access_views.tenants(state) or views.has_task(state, given):
-            return given
+        tenant, _, task = url_name.partition(".")
+        if not task or tenant not in access_views.tenants(state) or views.has_task(state, url_name):
+            return url_name
     else:
-        return given
-    if len(name := named(tenant, task)) > LABEL_CHARACTERS_MAX:
+        return url_name
+    if len(name := qualified_name(tenant, task)) > LABEL_CHARACTERS_MAX:
         message = f"with its tenant this name has more than {LABEL_CHARACTERS_MAX} characters"
         raise validation_error("/name", message)
     return name
@@ -78,9 +78,9 @@ def task_of(call: Call[Any, Any]) -> str:
 def task_answer(services: Services, name: str) -> wire.TaskNameView:
     state = services.raft.state
     setting, limit = views.control(state, "task", name), views.limit(state, Subject("task", name))
-    tenant, _, task = name.rpartition(OF_TENANT)
+    tenant, _, task = name.rpartition(TENANT_SEPARATOR)
     since = time_field(setting.paused_ms)
-    limits = *limit_texts(limit), *breaker_texts(services, limit)
+    limits = *limit_fields(limit), *breaker_fields(services, limit)
     return wire.TaskNameView(
         task_name_for_caller(name), bool(setting.paused_ms), since, setting.note or None, *limits,
         default_queue=queue_view(services, tenant, task),
@@ -94,11 +94,11 @@ def task_answer(services: Services, name: str) -> wire.TaskNameView:
 async def list_tasks(call: Call[None, TasksQuery]) -> Page[wire.TaskNameView]:
     services = call.services
     tenant = PRINCIPAL.get().tenant
-    beginnings = (named(tenant, ""),) if tenant else ("",)
+    prefixes = (qualified_name(tenant, ""),) if tenant else ("",)
     find = partial(
         pages.known_tasks,
         services.raft.state,
-        beginnings=beginnings,
+        beginnings=prefixes,
         only_limited=call.query.limited,
     )
     answer = partial(task_answer, services)
@@ -125,9 +125,9 @@ async def get_task(call: Call[None, Query]) -> wire.TaskNameView:
 async def forget_task_options(call: Call[None, Query]) -> None:
     """The next worker that starts with the task declares them again."""
     require_level(call.services.raft.feature_level, LEVEL_12, "declared options of tasks need")
-    tenant, _, task = task_of(call).rpartition(OF_TENANT)
+    tenant, _, task = task_of(call).rpartition(TENANT_SEPARATOR)
     await propose(call.services, DeleteDeclaration(row_name(tenant, task)))
-    await follow_at_once(call.services, (task,))
+    await sync_schedules_now(call.services, (task,))
 
 
 @routes.add(

@@ -62,7 +62,7 @@ TYPES = ("immediate", "delayed", "recurring")
 RETRY = RetryRequest(base_seconds=2, jitter=False)  # 2 to the power of the attempt
 
 
-NO_TYPE = "this field is required: immediate, delayed or recurring"
+MISSING_TYPE_MESSAGE = "this field is required: immediate, delayed or recurring"
 
 
 def _job_type_error(request: Any) -> Broken | None:
@@ -91,19 +91,19 @@ def _job_type_error(request: Any) -> Broken | None:
     return None
 
 
-def _of_type(name: str, **times: Schema) -> Schema:
+def _job_type_schema(name: str, **times: Schema) -> Schema:
     """Returns the JSON schema of one job type with its timing fields."""
     fields = dict.fromkeys(("delay_seconds", "cron_expression"), LEFT_OUT) | times
     fields["job_type"] = {"const": name}
     return with_fields(fields, *times, "job_type")
 
 
-FITS_TYPE: Schema = {
+JOB_TYPE_SCHEMA: Schema = {
     "anyOf": [
         unless({"job_type": ABSENT}),
-        _of_type("immediate"),
-        _of_type("delayed", delay_seconds=GIVEN),
-        _of_type("recurring", cron_expression=GIVEN),
+        _job_type_schema("immediate"),
+        _job_type_schema("delayed", delay_seconds=GIVEN),
+        _job_type_schema("recurring", cron_expression=GIVEN),
         # Without a name, `job_type` serves as the name and may be any text.
         unless({"name": ABSENT, "job_type": {"not": {"enum": ["delayed", "recurring"]}}}),
     ]
@@ -116,9 +116,9 @@ class LabJobRequest(Struct, forbid_unknown_fields=True):
     when the job runs. A failed attempt is repeated after 2, 4, 8 ... seconds."""
 
     RULES = Rules(
-        any_given("name", "job_type", message=NO_TYPE, at="/job_type"),
+        any_given("name", "job_type", message=MISSING_TYPE_MESSAGE, at="/job_type"),
         not_both("delay_seconds", "cron_expression"),
-        Rule(_job_type_error, lambda kind: FITS_TYPE),
+        Rule(_job_type_error, lambda kind: JOB_TYPE_SCHEMA),
     )
 
     name: Label | UnsetType = UNSET
@@ -178,7 +178,7 @@ class LabQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 _decode_payload = msgspec.json.Decoder(LabPayload).decode
 
 
-def _parts(payload: bytes, task: str) -> LabPayload:
+def _lab_fields(payload: bytes, task: str) -> LabPayload:
     """Reads the lab's fields from a payload. A job of another task shows its task name as its type,
     and its whole payload."""
     try:
@@ -196,9 +196,9 @@ def _payload_or_null(parts: LabPayload) -> Raw:
     return parts.payload if isinstance(parts.payload, Raw) else NULL
 
 
-def _job(services: Services, view: JobView) -> LabJob:
-    parts = _parts(decrypt_payload(services, view.payload), view.spec.name)
-    waits = view.state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
+def _lab_job(services: Services, view: JobView) -> LabJob:
+    parts = _lab_fields(decrypt_payload(services, view.payload), view.spec.name)
+    is_delayed = view.state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
     due = time_field(view.run_at_ms)
     return LabJob(
         id=str(view.id),
@@ -213,7 +213,7 @@ def _job(services: Services, view: JobView) -> LabJob:
         worker_id=worker_text(view.worker_id),
         created_at=time_field(view.created_ms),
         scheduled_at=due,
-        next_run=due if waits else None,
+        next_run=due if is_delayed else None,
         started_at=time_field(view.started_ms),
         finished_at=time_field(view.finished_ms),
         error_message=view.error_message or None,
@@ -225,8 +225,8 @@ def _job(services: Services, view: JobView) -> LabJob:
     )
 
 
-def _recurring(services: Services, view: ScheduleView) -> LabJob:
-    parts = _parts(decrypt_payload(services, view.payload), view.spec.name)
+def _lab_schedule(services: Services, view: ScheduleView) -> LabJob:
+    parts = _lab_fields(decrypt_payload(services, view.payload), view.spec.name)
     return LabJob(
         id=view.id,
         job_id=view.id,
@@ -297,14 +297,14 @@ async def submit_lab_job(call: Call[LabJobRequest, Query]) -> web.Response:
     job_id = ids_of(result)[0]
     headers = {"Location": f"/jobs/{job_id}", **(REPLAYED if result.replayed else {})}
     try:
-        shown = _job(services, await find_job(services, job_id))
+        lab_job = _lab_job(services, await find_job(services, job_id))
     except NotInLocalHistoryError:
         raise AppliedButNotLocalError(headers["Location"], 201, headers) from None
     if not result.replayed:
         # The job may have started already, but the exercises expect a pending job.
-        shown.status, shown.attempt, shown.worker_id = "pending", 0, None
-        shown.started_at = shown.finished_at = shown.error_message = None
-    return respond(shown, 201, headers)
+        lab_job.status, lab_job.attempt, lab_job.worker_id = "pending", 0, None
+        lab_job.started_at = lab_job.finished_at = lab_job.error_message = None
+    return respond(lab_job, 201, headers)
 
 
 async def _submit_recurring(
@@ -326,14 +326,14 @@ async def _submit_recurring(
             problem.pointer = "/cron_expression"
         raise
     headers = {"Location": f"/jobs/{view.id}", **(REPLAYED if replayed else {})}
-    return respond(_recurring(call.services, view), 201, headers)
+    return respond(_lab_schedule(call.services, view), 201, headers)
 
 
-@routes.add("GET", "/jobs", "List jobs, newest first", need=READ_PAYLOADS, past=True)
+@routes.add("GET", "/jobs", "List jobs, newest first", need=READ_PAYLOADS, reads_history=True)
 async def list_lab_jobs(call: Call[None, LabQuery]) -> list[LabJob]:
-    wanted = JobFilter(call.query.status)
-    found, _ = await page(call.services, wanted, 0, call.query.limit)
-    return [_job(call.services, view) for view in found]
+    job_filter = JobFilter(call.query.status)
+    found, _ = await page(call.services, job_filter, 0, call.query.limit)
+    return [_lab_job(call.services, view) for view in found]
 
 
 @routes.add("GET", "/jobs/{job_id}", "Show a job or schedule", need=READ_PAYLOADS)
@@ -341,8 +341,8 @@ async def get_lab_job(call: Call[None, Query]) -> LabJob:
     job_id = call.path("job_id")
     view = views.schedule(call.services.raft.state, job_id)
     if view is not None:
-        return _recurring(call.services, view)
-    return _job(call.services, await find_job(call.services, parse_job_id(job_id)))
+        return _lab_schedule(call.services, view)
+    return _lab_job(call.services, await find_job(call.services, parse_job_id(job_id)))
 
 
 @routes.add("GET", "/stats", "Count jobs, queues and workers", need=READ, answer=StatsAnswer)

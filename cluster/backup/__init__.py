@@ -1,9 +1,9 @@
 """Backups, point-in-time restore, and copies in object stores.
 
-A full backup (`Bundle`) is a tar file with a `Manifest`, a snapshot of the state at one log index
-and optionally the job history. The "kept log" (`log_archive.py`) is a continuous backup of every
-applied entry. A restore loads a full backup, replays the kept log to the requested time, and writes
-the data folder of a new cluster.
+A full backup (`BackupReader`) is a tar file with a `Manifest`, a snapshot of the state at one log
+index and optionally the job history. The log archive (`log_archive.py`) is a continuous backup of
+every applied entry. A restore loads a full backup, replays the archive to the requested time, and
+writes the data folder of a new cluster.
 
 Invariants:
 
@@ -21,9 +21,9 @@ from .errors import BackupError
 if TYPE_CHECKING:
     from .manifest import Manifest
     from .open_compressed_backup import open_bundle
-    from .tar_format import Bundle
+    from .tar_format import BackupReader
 
-__all__ = ["BackupError", "Bundle", "Manifest", "open_bundle"]
+__all__ = ["BackupError", "BackupReader", "Manifest", "open_bundle"]
 
 
 def __getattr__(name: str) -> Any:

@@ -23,7 +23,7 @@ from cluster.settings import Settings, SettingsError, without_credentials
 from quorate.wire.parsing.timestamps import parse_moment
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
-from .archived_log_coverage import reach
+from .archived_log_coverage import log_extent
 from .errors import BackupError
 from .listing import (
     choose_backup,
@@ -32,12 +32,12 @@ from .listing import (
     has_log,
     list_backups,
 )
-from .log_archive import Target, utc
+from .log_archive import ReplayTarget, utc
 from .manifest import Manifest
-from .object_store import fetched_log, is_address, local_copy
+from .object_store import fetched_log, is_url, local_copy
 from .open_compressed_backup import open_bundle
 from .restore import IDS_SKIPPED, RESUME_MESSAGES_COMMAND, Restored, allows_fencing, restore, verify
-from .tar_format import Bundle
+from .tar_format import BackupReader
 
 CLOCK_TOLERANCE_MS = 60_000
 
@@ -45,12 +45,12 @@ CLOCK_TOLERANCE_MS = 60_000
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs one command; returns the exit code."""
     arguments = list(sys.argv[1:] if argv is None else argv)
-    own, node_flags = _split(arguments)
-    args = _parser().parse_args(own)
+    command_arguments, node_flags = _split(arguments)
+    args = _parser().parse_args(command_arguments)
     try:
         with OwnFolder("quorate-backup-") as folder:
             output = _run_command(args, node_flags, folder)
-    except (SettingsError, _WrongArgument) as error:
+    except (SettingsError, _ArgumentError) as error:
         print(f"quorate: {error}", file=sys.stderr)
         return 2
     except (BackupError, OSError) as error:
@@ -65,16 +65,16 @@ def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) 
     if args.command == "list":
         return [one.json_entry() for one in list_backups(args.file)]
     settings = Settings.load(node_flags, os.environ) if args.command == "restore" else None
-    index, at_ms = _bounds(args) if settings is not None else (0, 0)
+    index, at_ms = _replay_limits(args) if settings is not None else (0, 0)
     if settings is not None and args.fence_above:
         _check_fence(args.fence_above, settings)
-    choice = choose_backup(args.file, index, at_ms)
-    file = args.file if choice is None else choice.at
+    chosen_backup = choose_backup(args.file, index, at_ms)
+    file = args.file if chosen_backup is None else chosen_backup.at
     log = args.log
-    if log is None and (settings is None or choice is not None or index or at_ms):
+    if log is None and (settings is None or chosen_backup is not None or index or at_ms):
         log = folder_of(file) if has_log(folder_of(file)) else None
     if log is None and (index or at_ms):
-        raise _WrongArgument(
+        raise _ArgumentError(
             "--to-index and --to-time need --log FOLDER, the folder of the archived log to replay"
         )
     with open_bundle(local_copy(file, folder)) as bundle:
@@ -82,18 +82,22 @@ def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) 
         output: dict[str, Any] = {"at": file, "created_at": utc(manifest.created_ms)}
         output["manifest"] = msgspec.to_builtins(manifest)
         if manifest.history_lacks:
-            better = None if choice is None else earlier_backup_with_more_history(choice, manifest)
+            more_complete = (
+                None
+                if chosen_backup is None
+                else earlier_backup_with_more_history(chosen_backup, manifest)
+            )
             _warn(
                 _describe_gaps(manifest)
-                + (f"; {better.at} has more finished jobs" if better else "")
+                + (f"; {more_complete.at} has more finished jobs" if more_complete else "")
             )
         target = None
         if log is not None:
-            kept = fetched_log(log, folder, manifest.index)
-            target = Target(kept, index, at_ms, log if is_address(log) else "")
+            log_folder = fetched_log(log, folder, manifest.index)
+            target = ReplayTarget(log_folder, index, at_ms, log if is_url(log) else "")
         if settings is None:
-            is_asked = args.log is not None or choice is not None
-            return output | _verified(bundle, target, is_asked=is_asked)
+            is_log_requested = args.log is not None or chosen_backup is not None
+            return output | _verify_with_log(bundle, target, is_asked=is_log_requested)
         result = restore(bundle, settings, target, args.skip_ids, args.fence_above)
         if SystemClock().now_ms() < manifest.created_ms - CLOCK_TOLERANCE_MS:
             _warn(
@@ -102,23 +106,25 @@ def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) 
                 "wrong, set it before you start the node"
             )
         output |= {"node": settings.advertise, "data": str(settings.data)}
-        return output | _figures(result)
+        return output | _summary_json(result)
 
 
-def _verified(bundle: Bundle, target: Target | None, *, is_asked: bool) -> dict[str, Any]:
+def _verify_with_log(
+    bundle: BackupReader, target: ReplayTarget | None, *, is_asked: bool
+) -> dict[str, Any]:
     """Verify the backup and report how far the archived log extends it. A faulty log raises
     BackupError if the user asked about the log (`is_asked`), and otherwise only prints a warning.
     """
     result, state = verify(bundle)
-    figures = _figures(result)
+    summary = _summary_json(result)
     if target is None:
-        return figures | {"log": None}
-    found = reach(state, result.index, bundle.manifest.cluster_id, target)
-    if found.trouble and is_asked:
-        raise BackupError(found.trouble)
-    if found.trouble:
-        _warn(f"the backup is good, but {found.trouble}")
-    return figures | {"log": {"at": target.location, **asdict(found)}}
+        return summary | {"log": None}
+    extent = log_extent(state, result.index, bundle.manifest.cluster_id, target)
+    if extent.trouble and is_asked:
+        raise BackupError(extent.trouble)
+    if extent.trouble:
+        _warn(f"the backup is good, but {extent.trouble}")
+    return summary | {"log": {"at": target.location, **asdict(extent)}}
 
 
 def _warn(text: str) -> None:
@@ -126,14 +132,14 @@ def _warn(text: str) -> None:
 
 
 def _describe_gaps(manifest: Manifest) -> str:
-    stretches = ", ".join(f"{first} to {last}" for first, last in manifest.history_lacks or ())
+    ranges = ", ".join(f"{first} to {last}" for first, last in manifest.history_lacks or ())
     return (
-        f"the backup's history lacks finished jobs of log entries {stretches}, because the "
+        f"the backup's history lacks finished jobs of log entries {ranges}, because the "
         "node that took it did not have them"
     )
 
 
-class _WrongArgument(ValueError):
+class _ArgumentError(ValueError):
     pass
 
 
@@ -148,10 +154,10 @@ def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python -m cluster.backup", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    check = commands.add_parser(
+    verify_parser = commands.add_parser(
         "verify", help="check a backup by reading all of it, as a restore would"
     )
-    into = commands.add_parser(
+    restore_parser = commands.add_parser(
         "restore",
         help="create a node's data folder from a backup",
         epilog=(
@@ -159,18 +165,20 @@ def _parser() -> argparse.ArgumentParser:
             "--peers ...). Environment variables and --config apply as they do for a node."
         ),
     )
-    shown = commands.add_parser("list", help="list the full backups in a folder or at a URL")
-    for each in (check, into, shown):
+    list_parser = commands.add_parser("list", help="list the full backups in a folder or at a URL")
+    for each in (verify_parser, restore_parser, list_parser):
         each.add_argument("file")
-    check.add_argument(
+    verify_parser.add_argument(
         "--log", help="folder or URL of the archived log; default: the backup's folder"
     )
-    into.add_argument("--log", help="folder or URL of the archived log to replay after the backup")
-    into.add_argument(
+    restore_parser.add_argument(
+        "--log", help="folder or URL of the archived log to replay after the backup"
+    )
+    restore_parser.add_argument(
         "--to-index", type=int, default=0, help="index of the last log entry to replay"
     )
-    into.add_argument("--to-time", help="replay the log up to this time (RFC 3339)")
-    into.add_argument(
+    restore_parser.add_argument("--to-time", help="replay the log up to this time (RFC 3339)")
+    restore_parser.add_argument(
         "--skip-ids",
         type=int,
         default=IDS_SKIPPED,
@@ -179,7 +187,7 @@ def _parser() -> argparse.ArgumentParser:
             f"reused (default: {IDS_SKIPPED})"
         ),
     )
-    into.add_argument(
+    restore_parser.add_argument(
         "--fence-above",
         type=int,
         default=0,
@@ -189,18 +197,18 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _bounds(args: argparse.Namespace) -> tuple[int, int]:
+def _replay_limits(args: argparse.Namespace) -> tuple[int, int]:
     """Return the log index and the time (ms) up to which to replay; 0 means no limit."""
     if args.skip_ids < 0 or args.to_index < 0:
-        raise _WrongArgument("--skip-ids and --to-index must not be negative")
+        raise _ArgumentError("--skip-ids and --to-index must not be negative")
     return args.to_index, 0 if args.to_time is None else _timestamp_ms(args.to_time)
 
 
 def _check_fence(token: int, settings: Settings) -> None:
     if not 0 <= token <= TOKEN_MAX:
-        raise _WrongArgument(f"--fence-above takes a lock's fencing token, from 0 to {TOKEN_MAX}")
+        raise _ArgumentError(f"--fence-above takes a lock's fencing token, from 0 to {TOKEN_MAX}")
     if not allows_fencing(settings.feature_level_max):
-        raise _WrongArgument(
+        raise _ArgumentError(
             f"--fence-above needs feature level {LEVEL_12}, but feature_level_max is "
             f"{settings.feature_level_max}: raise or remove that setting"
         )
@@ -210,12 +218,12 @@ def _timestamp_ms(text: str) -> int:
     try:
         return round(parse_moment(text).timestamp() * 1000)
     except ValueError as error:
-        raise _WrongArgument(f"the value of --to-time is invalid: {error}") from None
+        raise _ArgumentError(f"the value of --to-time is invalid: {error}") from None
 
 
-def _figures(result: Restored) -> dict[str, Any]:
-    speak = RESUME_MESSAGES_COMMAND if result.quiet else None
-    return {**asdict(result), "digest": f"{result.digest:08x}", "speak": speak}
+def _summary_json(result: Restored) -> dict[str, Any]:
+    resume_command = RESUME_MESSAGES_COMMAND if result.quiet else None
+    return {**asdict(result), "digest": f"{result.digest:08x}", "speak": resume_command}
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from cluster.machine.state import State
 
 from .errors import BackupError
 from .listing import ListedBackup, list_backups
-from .log_archive import Replayed, Target, read_entries, readable_files, replay, utc
+from .log_archive import ReplayedEntry, ReplayTarget, read_entries, readable_files, replay, utc
 from .manifest import STATE
 from .object_store import local_copy
 from .open_compressed_backup import open_bundle
@@ -35,20 +35,20 @@ class LogExtent:
     trouble: str
 
 
-def reach(state: State, index: int, cluster_id: str, target: Target) -> LogExtent:
+def log_extent(state: State, index: int, cluster_id: str, target: ReplayTarget) -> LogExtent:
     """Replay the archived log onto `state`, which is at `index`, and report how far it got."""
-    entries, trouble = 0, ""
+    entries, problem = 0, ""
     try:
         for step in replay_to_the_end(state, index, cluster_id, target):
             entries, index = entries + 1, step.position
     except BackupError as error:
-        trouble = str(error)
-    if not entries and not trouble:
-        trouble = _missing_before(state, index, target)
-    return LogExtent(entries, index, utc(state.now_ms), trouble)
+        problem = str(error)
+    if not entries and not problem:
+        problem = _missing_tail_error(state, index, target)
+    return LogExtent(entries, index, utc(state.now_ms), problem)
 
 
-def _missing_before(state: State, index: int, target: Target) -> str:
+def _missing_tail_error(state: State, index: int, target: ReplayTarget) -> str:
     """Return an error message if the archived log ends before the backup, or else "". In that case
     an unknown amount of later log is missing too.
     """
@@ -67,8 +67,8 @@ def _missing_before(state: State, index: int, target: Target) -> str:
 
 
 def replay_to_the_end(
-    state: State, index: int, cluster_id: str, target: Target
-) -> Iterator[Replayed]:
+    state: State, index: int, cluster_id: str, target: ReplayTarget
+) -> Iterator[ReplayedEntry]:
     """Replay like `replay`. If the target sets no limit, also raise BackupError when a full backup
     in the log's folder is newer than the end of the log."""
     try:
@@ -76,13 +76,13 @@ def replay_to_the_end(
             index = step.position
             yield step
     except BackupError as error:
-        newer = _newer(state, index, cluster_id, target)
+        newer = _newer_backup(state, index, cluster_id, target)
         if newer is None:
             raise
         raise BackupError(f"{error}; or restore from a newer backup, {_label(newer)}") from error
     if target.index or target.at_ms:
         return
-    newer = _newer(state, index, cluster_id, target)
+    newer = _newer_backup(state, index, cluster_id, target)
     if newer is not None:
         raise BackupError(
             f"the archived log in {target.location} ends at index {index}, "
@@ -96,21 +96,27 @@ def _label(backup: ListedBackup) -> str:
     return f"{backup.at} (index {backup.index}, {utc(backup.created_ms)})"
 
 
-def _newer(state: State, index: int, cluster_id: str, target: Target) -> ListedBackup | None:
+def _newer_backup(
+    state: State, index: int, cluster_id: str, target: ReplayTarget
+) -> ListedBackup | None:
     """Return the newest full backup in the log's folder that has a later state of the same cluster
     and is not after the target."""
     for backup in reversed(list_backups(target.location)):
-        is_wanted = (not target.index or backup.index <= target.index) and (
+        is_within_target = (not target.index or backup.index <= target.index) and (
             not target.at_ms or backup.created_ms <= target.at_ms
         )
-        if is_wanted and backup.index > index and backup.folder == target.location.rstrip("/"):
-            found = _digest(backup, target.folder)
-            if found is None or (found[0] == cluster_id and found[1] != state.digest):
+        if (
+            is_within_target
+            and backup.index > index
+            and backup.folder == target.location.rstrip("/")
+        ):
+            identity = _digest_or_none(backup, target.folder)
+            if identity is None or (identity[0] == cluster_id and identity[1] != state.digest):
                 return backup
     return None
 
 
-def _digest(backup: ListedBackup, scratch: Path) -> tuple[str, int] | None:
+def _digest_or_none(backup: ListedBackup, scratch: Path) -> tuple[str, int] | None:
     """Return `digest_of(backup)`, or None if it is unreadable. A damaged backup still shows that
     later data existed."""
     try:

@@ -10,24 +10,24 @@ from pathlib import Path
 
 from cluster.consensus.log.file_system_interface import FILES
 
-PART = ".part"  # The suffix of a file that is still being written.
+TEMPORARY_SUFFIX = ".part"  # The suffix of a file that is still being written.
 
 
-def part_name(name: str, writer: str = "") -> str:
+def temporary_name(name: str, writer: str = "") -> str:
     """Return the temporary name for `name`. It includes `writer` (8 hex digits, random by default),
     because several nodes may write the same file into a shared folder."""
-    return f"{name}.{writer or secrets.token_hex(4)}{PART}"
+    return f"{name}.{writer or secrets.token_hex(4)}{TEMPORARY_SUFFIX}"
 
 
 def final_name(name: str) -> str:
     """Return the final name of a file, removing any temporary suffix."""
-    return name.rsplit(".", 2)[0] if name.endswith(PART) else name
+    return name.rsplit(".", 2)[0] if name.endswith(TEMPORARY_SUFFIX) else name
 
 
 def replace_file(path: Path, chunks: Iterable[bytes]) -> None:
     """Create or replace a file, atomically and durably. On any error the temporary file is removed,
     so that failed attempts do not fill the disk."""
-    temporary = path.with_name(part_name(path.name))
+    temporary = path.with_name(temporary_name(path.name))
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -6,5 +6,5 @@ from cluster.settings import without_credentials
 class BackupError(Exception):
     """A backup cannot be taken, read or restored. The message names the file and the fix."""
 
-    def __init__(self, line: str) -> None:
-        super().__init__(without_credentials(line))
+    def __init__(self, message: str) -> None:
+        super().__init__(without_credentials(message))

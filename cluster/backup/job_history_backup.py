@@ -25,7 +25,7 @@ from cluster.history.job_rows_to_records import FinishedBatch, finished_of, rows
 from cluster.history.record_types import FinishedJob, HistoryError
 from cluster.history.sqlite_store import Store
 from cluster.history.step_journals import StoredSteps
-from cluster.history.transfer.file_to_file_copy import copies, decode_copy, take_copy
+from cluster.history.transfer.file_to_file_copy import decode_copy, read_copies, store_copy
 from cluster.history.transfer.gaps import Gap
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.state import State
@@ -37,7 +37,7 @@ ROWS_PER_CHUNK = 500
 CHUNK_BYTES_MAX = 1 << 30
 BUFFER_ROWS = 5_000  # Rows buffered in memory during a restore.
 RESERVE_BYTES = 128 << 20  # Disk space that must remain for the node's journal.
-FLUSH_S = 60.0
+FLUSH_TIMEOUT_S = 60.0
 LENGTH = struct.Struct("<I")
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -88,19 +88,20 @@ def read_steps(file: BinaryIO) -> Iterator[list[StoredSteps]]:
 async def _write_stored_chunks(history: History, index: int, file: BinaryIO) -> None:
     """Copy the history's stored chunks. A chunk that is merged meanwhile may be copied twice."""
     try:
-        async with asyncio.timeout(FLUSH_S):
+        async with asyncio.timeout(FLUSH_TIMEOUT_S):
             # The manifest reports rows that could not be stored as missing.
             with suppress(HistoryError):
                 await history.flushed(index)
     except TimeoutError as error:
         raise BackupError(
-            f"the history cannot be written within {FLUSH_S:g} s, so a copy would lack its last "
+            f"the history cannot be written within {FLUSH_TIMEOUT_S:g} s, so a copy would lack its "
+            "last "
             "jobs: check whether its disk is full or slow, or take the backup without history"
         ) from error
     file.write(LENGTH.pack(0))
     last: int | None = 0
     while last is not None:
-        last, chunks = await history.search(partial(copies, after=last, index=index))
+        last, chunks = await history.search(partial(read_copies, after=last, index=index))
         await asyncio.to_thread(_write, chunks, file)
 
 
@@ -129,7 +130,7 @@ def _write(chunks: Sequence[bytes], file: BinaryIO) -> None:
         file.write(LENGTH.pack(len(chunk)) + chunk)
 
 
-class Copied:
+class DecodedChunk:
     """The decoded jobs of one stored history chunk. Errors from `Copy.rows` propagate."""
 
     def __init__(self, data: bytes) -> None:
@@ -143,15 +144,15 @@ class Copied:
         return map(self.rows.row, range(len(self)))
 
 
-def read_history(file: BinaryIO) -> Iterator[list[FinishedJob] | Copied]:
+def read_history(file: BinaryIO) -> Iterator[list[FinishedJob] | DecodedChunk]:
     """Yield the chunks that `write_history` wrote. Raises BackupError if they are unreadable."""
-    decode: Callable[[bytes], list[FinishedJob] | Copied] = _decoder.decode
+    decode: Callable[[bytes], list[FinishedJob] | DecodedChunk] = _decoder.decode
     while head := file.read(LENGTH.size):
         if len(head) < LENGTH.size:
             raise BackupError("the history in the backup is cut off")
         size = LENGTH.unpack(head)[0]
-        if not size and decode is not Copied:
-            decode = Copied
+        if not size and decode is not DecodedChunk:
+            decode = DecodedChunk
             continue
         data = file.read(min(size, CHUNK_BYTES_MAX))
         try:
@@ -172,17 +173,19 @@ class HistoryRestorer:
         self._store = Store(path)
         self._batches: list[tuple[int, Sequence[Finished]]] = []
         self._steps: list[StoredSteps] = []
-        self._waiting = self._step_bytes = self.rows = 0
+        self._buffered_rows = self._step_bytes = self.rows = 0
 
     def read(self, file: BinaryIO, state: State) -> None:
         """Load the backup's history, skipping jobs that are live in or newer than `state`. Also
         raises BackupError."""
         live, next_id = state.tables.jobs, state.next_job_id
         for chunk in read_history(file):
-            if isinstance(chunk, Copied):
+            if isinstance(chunk, DecodedChunk):
                 ids = enumerate(chunk.rows.ids)
-                past = [at for at, job_id in ids if job_id not in live and job_id < next_id]
-                self.rows += take_copy(self._store, chunk.copy, chunk.rows, past)
+                finished_positions = [
+                    at for at, job_id in ids if job_id not in live and job_id < next_id
+                ]
+                self.rows += store_copy(self._store, chunk.copy, chunk.rows, finished_positions)
                 continue
             for row in sorted(chunk, key=lambda row: row.index):
                 if row.job_id not in live and row.job_id < next_id:
@@ -214,21 +217,21 @@ class HistoryRestorer:
         """Add the jobs that the log entry at `index` finished."""
         self._batches.append((index, finished))
         self.rows += len(finished)
-        self._waiting += len(finished)
-        if self._waiting >= BUFFER_ROWS:
+        self._buffered_rows += len(finished)
+        if self._buffered_rows >= BUFFER_ROWS:
             self._write(0)
 
-    def finish(self, index: int, lacks: Sequence[Gap]) -> None:
-        """Flush, and mark the history as complete up to `index` except for the gaps in `lacks`."""
-        self._write(index, lacks)
+    def finish(self, index: int, gaps: Sequence[Gap]) -> None:
+        """Flush, and mark the history as complete up to `index` except for the gaps in `gaps`."""
+        self._write(index, gaps)
 
-    def _write(self, index: int, lacks: Sequence[Gap] = ()) -> None:
-        ended = FinishedBatch.of(self._batches)
+    def _write(self, index: int, gaps: Sequence[Gap] = ()) -> None:
+        batch = FinishedBatch.of(self._batches)
         self._store.write(
-            ended, index, durable=bool(index), complete_to=index, new_gaps=lacks,
-            also=[partial(step_journals.take, rows=self._steps)],
+            batch, index, durable=bool(index), complete_to=index, new_gaps=gaps,
+            also=[partial(step_journals.import_rows, rows=self._steps)],
         )  # fmt: skip
-        self._batches, self._steps, self._waiting, self._step_bytes = [], [], 0, 0
+        self._batches, self._steps, self._buffered_rows, self._step_bytes = [], [], 0, 0
 
     def close(self) -> None:
         self._store.close()
@@ -236,7 +239,7 @@ class HistoryRestorer:
 
 def missing_ranges(manifest: Manifest) -> list[Gap]:
     """Return the log ranges whose finished jobs are missing from the backup."""
-    stretches = manifest.history_lacks or ()
+    ranges = manifest.history_lacks or ()
     if not manifest.has_history:
-        stretches = ((1, manifest.index),)
-    return [Gap(first, 0, last, manifest.created_ms) for first, last in stretches]
+        ranges = ((1, manifest.index),)
+    return [Gap(first, 0, last, manifest.created_ms) for first, last in ranges]

@@ -42,12 +42,12 @@ def read_destinations(data: Path) -> Destinations | None:
         return None
 
 
-def note(data: Path, places: Destinations) -> None:
+def record_destinations(data: Path, destinations: Destinations) -> None:
     """Record the destinations durably. A failure is only logged, and the old record stays."""
-    if read_destinations(data) == places:
+    if read_destinations(data) == destinations:
         return
     try:
-        write_file(FILES, data / FILE, msgspec.json.encode(places) + b"\n")
+        write_file(FILES, data / FILE, msgspec.json.encode(destinations) + b"\n")
     except OSError as error:
         log.warning(
             "Cannot record the backup destinations in %s: %s. The previous record is kept. "
@@ -58,7 +58,7 @@ def note(data: Path, places: Destinations) -> None:
         )
 
 
-def require_place(address: str) -> None:
+def require_store_access(address: str) -> None:
     """Raise BackupError if the store reports a missing bucket or denies access. If the store is
     unreachable, its library's exception propagates."""
     from .object_store import Store

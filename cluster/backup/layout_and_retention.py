@@ -21,15 +21,15 @@ import msgspec
 
 from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 
-from .atomic_files import PART, make_folder, replace_file
+from .atomic_files import TEMPORARY_SUFFIX, make_folder, replace_file
 from .errors import BackupError
-from .log_archive import files_after, kept_files, last_index
+from .log_archive import archived_log_files, files_after, last_index
 from .manifest import Manifest
 from .open_compressed_backup import manifest_of
 
 # A file that was not modified for this long may have been abandoned by its writer.
-LEFT_S = 3_600.0
-FULL = re.compile(r"full-(\d{20})-(\d{14})\.tar")
+ABANDONED_AFTER_S = 3_600.0
+FULL_BACKUP_NAME = re.compile(r"full-(\d{20})-(\d{14})\.tar")
 
 
 @dataclass(frozen=True, order=True)
@@ -46,7 +46,7 @@ class BackupFolder:
 
     def __init__(self, folder: Path, cluster_id: str) -> None:
         self.folder = folder / cluster_id
-        self.holdings = HistoryRangeCache(lambda name: (self.folder / name).open("rb"))
+        self.history_ranges = HistoryRangeCache(lambda name: (self.folder / name).open("rb"))
 
     @property
     def location(self) -> str:
@@ -68,7 +68,7 @@ class BackupFolder:
         """Return the highest log index in the folder, or 0 if it is empty. Unless `exact`, this
         uses only file names, which give just the first index of a log file. Raises OSError."""
         fulls = self.full_backups()
-        files = kept_files(self.folder) if self.folder.is_dir() else []
+        files = archived_log_files(self.folder) if self.folder.is_dir() else []
         newest = files[-1] if files else None
         ends = [fulls[-1].index if fulls else 0, newest.first if newest is not None else 0]
         if exact and newest is not None:
@@ -78,7 +78,7 @@ class BackupFolder:
     def prepare(self) -> None:
         """Create the folder and delete partial files left by killed nodes. Raises OSError."""
         make_folder(self.folder)
-        for path in self.folder.glob(f"*{PART}"):
+        for path in self.folder.glob(f"*{TEMPORARY_SUFFIX}"):
             with contextlib.suppress(FileNotFoundError):  # another node has just finished it
                 if _is_idle(path):
                     path.unlink()
@@ -90,7 +90,7 @@ class BackupFolder:
         """List the full backups, oldest first. Raises OSError."""
         if not self.folder.is_dir():
             return []
-        matches = ((FULL.fullmatch(path.name), path) for path in self.folder.iterdir())
+        matches = ((FULL_BACKUP_NAME.fullmatch(path.name), path) for path in self.folder.iterdir())
         return sorted(FullBackup(int(m[1]), int(m[2]), path) for m, path in matches if m)
 
     def prune(self, keep: int) -> list[Path]:
@@ -100,15 +100,17 @@ class BackupFolder:
         fulls = self.full_backups()
         if not fulls:
             return []
-        spared = self.holdings.backups_to_retain([full.path.name for full in fulls], keep)
-        gone = [full.path for full in fulls[:-keep] if full.path.name not in spared]
-        files = kept_files(self.folder)
+        retained = self.history_ranges.backups_to_retain([full.path.name for full in fulls], keep)
+        to_delete = [full.path for full in fulls[:-keep] if full.path.name not in retained]
+        files = archived_log_files(self.folder)
         oldest = fulls[-keep:][0].index
-        wanted = {path for path in files_after(files, oldest) if not _is_abandoned(path, oldest)}
-        gone += [file.path for file in files if file.path not in wanted]
-        for path in gone:
+        needed_logs = {
+            path for path in files_after(files, oldest) if not _is_abandoned(path, oldest)
+        }
+        to_delete += [file.path for file in files if file.path not in needed_logs]
+        for path in to_delete:
             path.unlink(missing_ok=True)
-        return gone
+        return to_delete
 
 
 def _is_abandoned(path: Path, oldest: int) -> bool:
@@ -118,7 +120,7 @@ def _is_abandoned(path: Path, oldest: int) -> bool:
 
 
 def _is_idle(path: Path) -> bool:
-    return time.time() - path.stat().st_mtime > LEFT_S
+    return time.time() - path.stat().st_mtime > ABANDONED_AFTER_S
 
 
 # -- history coverage ------------------------------------------------------------------------------
@@ -134,36 +136,36 @@ class HistoryRangeCache:
     """Caches the history ranges of the backups in one location, which never change, by file
     name."""
 
-    def __init__(self, open_it: Callable[[str], BinaryIO]) -> None:
-        self._open = open_it
-        self._known: dict[str, IndexRanges | None] = {}
+    def __init__(self, open_file: Callable[[str], BinaryIO]) -> None:
+        self._open = open_file
+        self._ranges_by_name: dict[str, IndexRanges | None] = {}
 
     def of(self, name: str) -> IndexRanges | None:
         """Return the (first, last) log index ranges whose finished jobs a backup contains, or None
         if it has no history. Errors from `open_it` propagate."""
-        if name not in self._known:
+        if name not in self._ranges_by_name:
             with self._open(name) as file:
                 try:
-                    self._known[name] = covered_ranges(manifest_of(file))
+                    self._ranges_by_name[name] = covered_ranges(manifest_of(file))
                 except ValueError:  # A damaged backup is not worth keeping.
-                    self._known[name] = []
-        return self._known[name]
+                    self._ranges_by_name[name] = []
+        return self._ranges_by_name[name]
 
     def backups_to_retain(self, names: Sequence[str], keep: int) -> set[str]:
         """Return the backups, other than the last `keep`, with finished jobs that no later one
         has."""
-        gone, left = names[:-keep], names[-keep:]
+        older, newest = names[:-keep], names[-keep:]
         # If the newest backup has no history, the operator no longer wants old history either.
-        if not gone or self.of(left[-1]) is None:
+        if not older or self.of(newest[-1]) is None:
             return set()
-        has = [stretch for name in left for stretch in self.of(name) or ()]
-        found = set()
-        for name in reversed(gone):
-            own = self.of(name) or []
-            if subtract_ranges(own, has):
-                found.add(name)
-                has += own
-        return found
+        covered = [index_range for name in newest for index_range in self.of(name) or ()]
+        retained = set()
+        for name in reversed(older):
+            ranges = self.of(name) or []
+            if subtract_ranges(ranges, covered):
+                retained.add(name)
+                covered += ranges
+        return retained
 
 
 def covered_ranges(manifest: Manifest) -> IndexRanges | None:
@@ -200,7 +202,7 @@ class FolderOwner(msgspec.Struct, frozen=True):
         return mark is None or (mark.epoch < self.epoch and mark.folders != self.folders)
 
 
-class MarkedFolder(Protocol):
+class OwnedFolder(Protocol):
     """A backup folder with an owner file, on disk or in an object store. All methods block."""
 
     @property
@@ -214,24 +216,29 @@ def encode_owner(owner: FolderOwner) -> bytes:
     return msgspec.json.encode(owner) + b"\n"
 
 
-def decode_owner(data: bytes, where: str) -> FolderOwner:
+def decode_owner(data: bytes, location: str) -> FolderOwner:
     """Parse an owner file. Raises BackupError if it is unreadable, as the owner is then unknown."""
     try:
         return msgspec.json.decode(data, type=FolderOwner)
     except msgspec.DecodeError as error:
         raise BackupError(
-            f"the backup folder's owner file {OWNER_FILE} in {where} is unreadable: {error}"
+            f"the backup folder's owner file {OWNER_FILE} in {location} is unreadable: {error}"
         ) from error
 
 
-def ownership_refusal(mark: FolderOwner | None, reach: int, own: FolderOwner, applied: int) -> str:
-    """Return why a backup folder cannot belong to the cluster `own`, or "" if it can.
+def ownership_refusal(
+    recorded_owner: FolderOwner | None,
+    highest_index: int,
+    this_cluster: FolderOwner,
+    applied_index: int,
+) -> str:
+    """Return why a backup folder cannot belong to the cluster `this_cluster`, or "" if it can.
 
-    `mark` is the folder's owner, if any, and `reach` is its highest log index. `applied` is the
-    cluster's applied index.
+    `recorded_owner` is the folder's owner, if any, and `highest_index` is its highest log index.
+    `applied_index` is the cluster's applied index.
     """
-    if mark is not None and not own.is_same_cluster(mark):
+    if recorded_owner is not None and not this_cluster.is_same_cluster(recorded_owner):
         return "they were written by nodes with other data folders"
-    if reach > applied:
-        return f"they reach log index {reach}, but this cluster is only at {applied}"
+    if highest_index > applied_index:
+        return f"they reach log index {highest_index}, but this cluster is only at {applied_index}"
     return ""

@@ -15,17 +15,17 @@ from typing import BinaryIO
 
 from cluster.history.transfer.gaps import subtract_ranges
 
-from .atomic_files import PART
+from .atomic_files import TEMPORARY_SUFFIX
 from .errors import BackupError
-from .layout_and_retention import FULL, OWNER_FILE, covered_ranges
-from .log_archive import COPY as LOG
+from .layout_and_retention import FULL_BACKUP_NAME, OWNER_FILE, covered_ranges
+from .log_archive import COPY_NAME as LOG
 from .log_archive import utc
 from .manifest import MANIFEST, Manifest, decode_manifest
-from .object_store import Store, is_address, reason
+from .object_store import Store, describe_error, is_url
 from .open_compressed_backup import manifest_of, open_plain
 
 # In a store, only objects with these suffixes are opened.
-ENDINGS = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zip")
+BACKUP_SUFFIXES = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zip")
 
 
 @dataclass(frozen=True)
@@ -57,12 +57,16 @@ def list_backups(text: str) -> list[ListedBackup]:
     """List the full backups at a path or URL and in its direct subfolders (one per cluster), oldest
     first within each folder. Raises BackupError."""
     try:
-        found = list(_in_store(text) if is_address(text) else _in_folder(Path(text), text))
+        found = list(_in_store(text) if is_url(text) else _in_folder(Path(text), text))
     except BackupError:
         raise
     except Exception as error:  # Store libraries raise their own exception types.
-        raise BackupError(f"the backups in {text} cannot be listed: {reason(error)}") from error
-    return sorted(found, key=lambda one: (one.folder, one.index, one.created_ms, one.name))
+        raise BackupError(
+            f"the backups in {text} cannot be listed: {describe_error(error)}"
+        ) from error
+    return sorted(
+        found, key=lambda backup: (backup.folder, backup.index, backup.created_ms, backup.name)
+    )
 
 
 def _in_folder(root: Path, text: str) -> Iterator[ListedBackup]:
@@ -76,11 +80,11 @@ def _in_folder(root: Path, text: str) -> Iterator[ListedBackup]:
     for path in sorted(root.iterdir()):
         if path.is_dir():
             folders.append((f"{folders[0][0]}/{path.name}", path))
-    for at, folder in folders:
+    for location, folder in folders:
         for path in sorted(folder.iterdir()):
             if path.is_file():
                 size = path.stat().st_size
-                yield from _backup_in(at, path.name, size, partial(open_plain, path))
+                yield from _backup_in(location, path.name, size, partial(open_plain, path))
 
 
 def _in_store(text: str) -> Iterator[ListedBackup]:
@@ -88,35 +92,35 @@ def _in_store(text: str) -> Iterator[ListedBackup]:
     store = Store(root)
     sizes = store.listed()
     for name in [name for name in sizes if name and "." not in name]:  # files have a "."
-        below = Store(f"{root}/{name}")
-        for file, size in below.sizes().items():
-            yield from _backup_in(f"{root}/{name}", file, size, partial(below.open, file))
+        subfolder = Store(f"{root}/{name}")
+        for file, size in subfolder.sizes().items():
+            yield from _backup_in(f"{root}/{name}", file, size, partial(subfolder.open, file))
     for name, size in sizes.items():
-        if FULL.fullmatch(name) or name.lower().endswith(ENDINGS):
+        if FULL_BACKUP_NAME.fullmatch(name) or name.lower().endswith(BACKUP_SUFFIXES):
             yield from _backup_in(root, name, size, partial(store.open, name))
 
 
 def _backup_in(
-    at: str, name: str, size: int, open_it: Callable[[], BinaryIO]
+    location: str, name: str, size: int, open_file: Callable[[], BinaryIO]
 ) -> Iterator[ListedBackup]:
     """Yield the file if it is a backup, judging by its name or else by its manifest."""
-    match = FULL.fullmatch(name)
+    match = FULL_BACKUP_NAME.fullmatch(name)
     if match is not None:
-        yield ListedBackup(at, name, int(match[1]), int(match[2]), size)
+        yield ListedBackup(location, name, int(match[1]), int(match[2]), size)
         return
-    if LOG.search(name) or name == OWNER_FILE or name.endswith(PART):
+    if LOG.search(name) or name == OWNER_FILE or name.endswith(TEMPORARY_SUFFIX):
         return
     try:
-        with open_it() as file:
+        with open_file() as file:
             manifest = decode_manifest(file.read()) if name == MANIFEST else manifest_of(file)
     except (OSError, ValueError) as error:
-        if name.lower().endswith(ENDINGS):  # The name suggests a backup, so warn.
-            print(f"quorate: {at}/{name} is not a backup: {error}", file=sys.stderr)
+        if name.lower().endswith(BACKUP_SUFFIXES):  # The name suggests a backup, so warn.
+            print(f"quorate: {location}/{name} is not a backup: {error}", file=sys.stderr)
         return
     if name == MANIFEST:  # An unpacked backup.
-        at, _, name = at.rpartition("/")
+        location, _, name = location.rpartition("/")
         size = sum(part.bytes for part in manifest.parts.values())
-    yield ListedBackup(at, name, manifest.index, manifest.created_ms, size)
+    yield ListedBackup(location, name, manifest.index, manifest.created_ms, size)
 
 
 def choose_backup(text: str, index: int = 0, at_ms: int = 0) -> ListedBackup | None:
@@ -126,16 +130,16 @@ def choose_backup(text: str, index: int = 0, at_ms: int = 0) -> ListedBackup | N
     Return None if `text` names a backup instead of a folder. Raises BackupError if none
     qualifies.
     """
-    if is_address(text):
-        is_place = "." not in text.rstrip("/").rpartition("/")[2]
+    if is_url(text):
+        is_folder = "." not in text.rstrip("/").rpartition("/")[2]
     elif not Path(text).exists():
         raise BackupError(f"the backup location {text} does not exist")
     else:
-        is_place = Path(text).is_dir() and not (Path(text) / MANIFEST).is_file()
-    if not is_place:
+        is_folder = Path(text).is_dir() and not (Path(text) / MANIFEST).is_file()
+    if not is_folder:
         return None
     found = list_backups(text)
-    folders = sorted({one.folder for one in found})
+    folders = sorted({backup.folder for backup in found})
     if len(folders) > 1:
         raise BackupError(
             f"the location {text} has backups in {len(folders)} folders, perhaps of as many "
@@ -143,18 +147,18 @@ def choose_backup(text: str, index: int = 0, at_ms: int = 0) -> ListedBackup | N
         )
     if not found:
         raise BackupError(f"the location {text} has no full backup (full-....tar) in it")
-    early = [
-        one
-        for one in found
-        if (not index or one.index <= index) and (not at_ms or one.created_ms <= at_ms)
+    eligible = [
+        backup
+        for backup in found
+        if (not index or backup.index <= index) and (not at_ms or backup.created_ms <= at_ms)
     ]
-    if not early:
+    if not eligible:
         first = found[0]
         raise BackupError(
             f"the oldest backup in {text} is of log index {first.index}, "
             f"{utc(first.created_ms)}: an earlier state cannot be restored from it"
         )
-    return early[-1]
+    return eligible[-1]
 
 
 def earlier_backup_with_more_history(
@@ -162,15 +166,15 @@ def earlier_backup_with_more_history(
 ) -> ListedBackup | None:
     """Return the newest earlier backup in the same folder that has finished jobs that `choice`
     lacks, or None."""
-    has = covered_ranges(manifest) or []
-    store = Store(choice.folder) if is_address(choice.folder) else None
-    for one in reversed(list_backups(choice.folder)):
-        if one.folder != choice.folder or one.index >= choice.index:
+    covered = covered_ranges(manifest) or []
+    store = Store(choice.folder) if is_url(choice.folder) else None
+    for backup in reversed(list_backups(choice.folder)):
+        if backup.folder != choice.folder or backup.index >= choice.index:
             continue
         try:
-            with open_plain(Path(one.at)) if store is None else store.open(one.name) as file:
-                if subtract_ranges(covered_ranges(manifest_of(file)) or [], has):
-                    return one
+            with open_plain(Path(backup.at)) if store is None else store.open(backup.name) as file:
+                if subtract_ranges(covered_ranges(manifest_of(file)) or [], covered):
+                    return backup
         except Exception:  # Skip backups that are damaged or unreachable.
             continue
     return None
@@ -180,9 +184,7 @@ def has_log(text: str) -> bool:
     """Return whether a folder or URL contains archived log files."""
     try:
         names = (
-            Store(text).sizes()
-            if is_address(text)
-            else [path.name for path in Path(text).iterdir()]
+            Store(text).sizes() if is_url(text) else [path.name for path in Path(text).iterdir()]
         )
     except Exception:  # A later read reports the error.
         return False
@@ -191,4 +193,4 @@ def has_log(text: str) -> bool:
 
 def folder_of(text: str) -> str:
     """Return the path or URL of the folder that contains a backup."""
-    return text.rpartition("/")[0] if is_address(text) else str(Path(text).parent)
+    return text.rpartition("/")[0] if is_url(text) else str(Path(text).parent)

@@ -1,5 +1,4 @@
-"""Archives a copy of every applied log entry next to the backups, for point-in-time restore. The
-code calls this archive the *kept log*.
+"""Archives a copy of every applied log entry next to the backups, for point-in-time restore.
 
 Each entry is stored with the state's digest after it. A replay compares the digests, so it detects
 a gap, or a release that applies an entry differently, instead of restoring a wrong state.
@@ -32,12 +31,12 @@ from quorate.wire.archived_log_format import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCE
 
 from .atomic_files import make_folder
 from .errors import BackupError
-from .open_compressed_backup import DAMAGED, open_decompressed
+from .open_compressed_backup import DECOMPRESSION_ERRORS, open_decompressed
 
 # In an object store, the name also has the last index.
 NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")
 # Matches inside the name of a renamed copy.
-COPY = re.compile(r"log-(\d{20})(?:-\d{20})?-[0-9a-f]{16}")
+COPY_NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-[0-9a-f]{16}")
 INDEX_MAX = 1 << 40  # Above any real index, so most random bytes cannot pass for an entry header.
 FILE_BYTES = 64 << 20
 
@@ -46,7 +45,7 @@ FOLLOWS, DOES_NOT_FOLLOW = b"yes", b"no"
 
 
 @dataclass(frozen=True)
-class Target:
+class ReplayTarget:
     """The archived log to replay, and the index or time at which to stop (0 means no limit).
     `fetched_from` is the URL from which `folder` was downloaded, if any.
     """
@@ -78,7 +77,7 @@ def stamp_ms(entry: bytes) -> int:
     return _decode_stamp(entry).now_ms
 
 
-class KeptLog:
+class LogArchiveWriter:
     """Appends entries to the archived log files in one folder. It is thread-safe."""
 
     def __init__(self, folder: Path, writer: str = "") -> None:
@@ -144,7 +143,7 @@ def _write_all(file: int, data: bytes) -> None:
         view = view[os.write(file, view) :]
 
 
-class KeptFile(NamedTuple):
+class ArchivedLogFile(NamedTuple):
     """An archived log file, with the first index and writer id from its name."""
 
     first: int
@@ -152,21 +151,25 @@ class KeptFile(NamedTuple):
     path: Path
 
 
-def kept_files(folder: Path) -> list[KeptFile]:
+def archived_log_files(folder: Path) -> list[ArchivedLogFile]:
     """List the archived log files, sorted by first index. Raises OSError."""
     matches = ((NAME.fullmatch(path.name), path) for path in folder.iterdir())
-    return sorted(KeptFile(int(match[1]), match[2], path) for match, path in matches if match)
+    return sorted(
+        ArchivedLogFile(int(match[1]), match[2], path) for match, path in matches if match
+    )
 
 
-def readable_files(folder: Path) -> list[KeptFile]:
+def readable_files(folder: Path) -> list[ArchivedLogFile]:
     """List the archived log files, including copies such as `log-... (1).kept` and
     `log-....kept.gz`. Each copy counts as a separate writer, because it may be incomplete. Raises
     OSError.
     """
-    files = kept_files(folder)
+    files = archived_log_files(folder)
     known = {file.path for file in files}
-    matches = ((COPY.search(path.name), path) for path in folder.iterdir() if path not in known)
-    copies = [KeptFile(int(match[1]), path.name, path) for match, path in matches if match]
+    matches = (
+        (COPY_NAME.search(path.name), path) for path in folder.iterdir() if path not in known
+    )
+    copies = [ArchivedLogFile(int(match[1]), path.name, path) for match, path in matches if match]
     return sorted([*files, *copies])
 
 
@@ -176,7 +179,7 @@ def read_entries(path: Path) -> Iterator[tuple[int, int, bytes]]:
 
 
 def _records(path: Path) -> Iterator[tuple[int, int, bytes]]:
-    with open_decompressed(path) as file, contextlib.suppress(*DAMAGED):
+    with open_decompressed(path) as file, contextlib.suppress(*DECOMPRESSION_ERRORS):
         if file.read(len(MAGIC)) != MAGIC:
             return
         while True:
@@ -195,14 +198,16 @@ def last_index(path: Path) -> int:
     return max((index for index, _, _ in read_entries(path)), default=0)
 
 
-def last_kept(folder: Path) -> tuple[int, int]:
+def last_archived(folder: Path) -> tuple[int, int]:
     """Return the index and digest of the folder's last entry, or (0, 0). Raises OSError."""
-    newest = {file.writer: file.path for file in kept_files(folder)} if folder.is_dir() else {}
+    newest = (
+        {file.writer: file.path for file in archived_log_files(folder)} if folder.is_dir() else {}
+    )
     heads = ((index, digest) for path in newest.values() for index, digest, _ in read_entries(path))
     return max(heads, default=(0, 0))
 
 
-class Replayed(NamedTuple):
+class ReplayedEntry(NamedTuple):
     """One replayed entry: its log index (`position`), epoch and effects."""
 
     position: int
@@ -210,18 +215,18 @@ class Replayed(NamedTuple):
     effects: Effects
 
 
-def check_target(target: Target, index: int, now_ms: int) -> None:
+def check_target(target: ReplayTarget, index: int, now_ms: int) -> None:
     """Raise BackupError if the target is earlier than the backup, which is at `index` and
     `now_ms`."""
     if 0 < target.index < index:
-        wanted, reached = f"log index {target.index}", f"log index {index}"
+        target_text, backup_text = f"log index {target.index}", f"log index {index}"
     elif 0 < target.at_ms < now_ms:
-        wanted, reached = utc(target.at_ms), utc(now_ms)
+        target_text, backup_text = utc(target.at_ms), utc(now_ms)
     else:
         return
     raise BackupError(
-        f"the backup was taken at {reached}, which is after the target {wanted}: restore from "
-        "an earlier one"
+        f"the backup was taken at {backup_text}, which is after the target {target_text}: restore "
+        "from an earlier one"
     )
 
 
@@ -231,22 +236,22 @@ def utc(at_ms: int) -> str:
     return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
+def replay(state: State, index: int, target: ReplayTarget) -> Iterator[ReplayedEntry]:
     """Apply the archived log to `state`, which is at `index`, up to the target, and yield each
     entry.
 
     Raises BackupError if the log has a gap or does not reach the target.
     """
     rewound_at = 0  # Before this index, cluster time ran ahead and was later set back.
-    for position, digest, entry in kept_entries(target.folder, index):
+    for position, digest, entry in archived_entries(target.folder, index):
         if 0 < target.index < position:
-            _require_next(state, index, target, position, digest, entry)
+            _require_no_gap(state, index, target, position, digest, entry)
             return
         batch = decode_batch(entry)
         if 0 < target.at_ms < batch.now_ms and position > rewound_at:
             rewound_at = _set_back_after(target, position, batch.setbacks)
             if not rewound_at:
-                _require_next(state, index, target, position, digest, entry)
+                _require_no_gap(state, index, target, position, digest, entry)
                 return
         _, effects = apply(state, batch)
         if state.digest != digest:
@@ -257,11 +262,11 @@ def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
                 f"is missing, or another release wrote it; restore to index {index} or earlier"
             )
         index = position
-        yield Replayed(position, batch.epoch, effects)
+        yield ReplayedEntry(position, batch.epoch, effects)
     if target.index > index or target.at_ms:
-        wanted = f"index {target.index}" if target.index else "that time"
+        target_text = f"index {target.index}" if target.index else "that time"
         raise BackupError(
-            f"the archived log in {target.location} ends at index {index}, before {wanted}: "
+            f"the archived log in {target.location} ends at index {index}, before {target_text}: "
             "give an "
             "earlier index or time, or neither to replay the whole log"
         )
@@ -269,24 +274,24 @@ def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
         _require_undamaged(target, index)
 
 
-def _set_back_after(target: Target, position: int, setbacks: int) -> int:
+def _set_back_after(target: ReplayTarget, position: int, setbacks: int) -> int:
     """Return the index of the first entry after `position` whose time is not after the target's,
     because the cluster's time was set back in between. Return 0 if there is none.
     """
-    for later, _, entry in kept_entries(target.folder, position):
+    for later, _, entry in archived_entries(target.folder, position):
         stamp = _decode_stamp(entry)
         if stamp.setbacks > setbacks and stamp.now_ms <= target.at_ms:
             return later
     return 0
 
 
-def _require_next(
-    state: State, index: int, target: Target, position: int, digest: int, entry: bytes
+def _require_no_gap(
+    state: State, index: int, target: ReplayTarget, position: int, digest: int, entry: bytes
 ) -> None:
     """Raise BackupError if entries are missing between `index`, the last one before the target, and
     `position`, the first one after it. The indexes alone do not show this, because no-ops and
     membership changes are not kept."""
-    if index == target.index or position == index + 1 or follows(state, entry, digest):
+    if index == target.index or position == index + 1 or directly_follows(state, entry, digest):
         return
     raise BackupError(
         f"the archived log in {target.location} lacks entries between {index} and "
@@ -295,78 +300,79 @@ def _require_next(
     )
 
 
-def _require_undamaged(target: Target, reached: int) -> None:
-    """Raise BackupError if the log continued after `reached` but is damaged there."""
+def _require_undamaged(target: ReplayTarget, last_replayed: int) -> None:
+    """Raise BackupError if the log continued after `last_replayed` but is damaged there."""
     files = readable_files(target.folder)
-    wanted = set(files_after(files, reached))
+    needed_paths = set(files_after(files, last_replayed))
     for file in files:
-        if file.path in wanted and _hides_entries(file, reached):
+        if file.path in needed_paths and _hides_entries(file, last_replayed):
             raise BackupError(
-                f"the archived log in {target.location} is damaged after index {reached}, in "
-                f"{file.path.name}: add the files of another node, or restore to index {reached}"
+                f"the archived log in {target.location} is damaged after index {last_replayed}, in "
+                f"{file.path.name}: add the files of another node, or restore to index "
+                f"{last_replayed}"
             )
 
 
-def _hides_entries(file: KeptFile, reached: int) -> bool:
-    """Return whether the unreadable part of a file held durable entries after `reached`.
+def _hides_entries(file: ArchivedLogFile, last_replayed: int) -> bool:
+    """Return whether the unreadable part of a file held durable entries after `last_replayed`.
 
     An append cut off by power loss does not count. Its sectors reach the disk in any order, so
     intact entries may follow a hole. Files from earlier releases have no sync markers; in those,
     only a single partial entry at the end counts as a torn write.
     """
-    end, last, is_marked = len(MAGIC), file.first - 1, False
+    end, last, has_sync_markers = len(MAGIC), file.first - 1, False
     for index, _, entry in _records(file.path):
         end, last = end + HEAD.size + len(entry), index or last
-        is_marked |= index == 0
+        has_sync_markers |= index == 0
     try:
         with open_decompressed(file.path) as content:
             content.seek(end)
             rest = content.read()
-    except DAMAGED:
+    except DECOMPRESSION_ERRORS:
         return True
-    if is_marked:
-        return _durable_in(rest) > reached
+    if has_sync_markers:
+        return _last_synced_index(rest) > last_replayed
     for at in range(len(rest) - HEAD.size + 1):
         index, digest, length, _ = HEAD.unpack_from(rest, at)
         stop = at + HEAD.size + length
-        if at == 0 and stop == len(rest) and last >= reached:
+        if at == 0 and stop == len(rest) and last >= last_replayed:
             return True  # The last entry has its full length but is corrupt.
-        if reached < index < INDEX_MAX and stop <= len(rest):
+        if last_replayed < index < INDEX_MAX and stop <= len(rest):
             candidate = rest[at:stop]
             if candidate == record(index, digest, candidate[HEAD.size :]):
                 return True
     return False
 
 
-def _durable_in(rest: bytes) -> int:
+def _last_synced_index(rest: bytes) -> int:
     """Return the highest index among the sync markers in `rest`, or 0 if it has none."""
-    head, found, at = synced(0)[: HEAD.size - 4], 0, -1
+    head, highest_index, at = synced(0)[: HEAD.size - 4], 0, -1
     while (at := rest.find(head, at + 1)) >= 0:
         mark = rest[at : at + HEAD.size + SYNCED.size]
         if len(mark) == HEAD.size + SYNCED.size:
             (index,) = SYNCED.unpack(mark[HEAD.size :])
             if mark == synced(index):
-                found = max(found, index)
-    return found
+                highest_index = max(highest_index, index)
+    return highest_index
 
 
-def kept_entries(folder: Path, after: int) -> Iterator[tuple[int, int, bytes]]:
+def archived_entries(folder: Path, after: int) -> Iterator[tuple[int, int, bytes]]:
     """Yield the entries after the index `after`, each once, merged from all writers' files."""
     try:
         files = readable_files(folder)
     except OSError as error:
         raise BackupError(f"the log archive {folder} cannot be read: {error.strerror}") from error
-    last, wanted = after, set(files_after(files, after))
-    for index, digest, entry in _merged([file for file in files if file.path in wanted]):
+    last, needed_paths = after, set(files_after(files, after))
+    for index, digest, entry in _merged([file for file in files if file.path in needed_paths]):
         if index > last:
             yield index, digest, entry
             last = index
 
 
-def _merged(files: list[KeptFile]) -> Iterator[tuple[int, int, bytes]]:
+def _merged(files: list[ArchivedLogFile]) -> Iterator[tuple[int, int, bytes]]:
     """Merge the files' entries by index. Files are opened only when needed, because months of log
     can exceed the limit on open files."""
-    files, number = files[::-1], count()
+    files, tie_breaker = files[::-1], count()
     heads: list[tuple[int, int, tuple[int, int, bytes], Iterator[tuple[int, int, bytes]]]] = []
     while heads or files:
         if files and (not heads or files[-1].first <= heads[0][0]):
@@ -374,24 +380,24 @@ def _merged(files: list[KeptFile]) -> Iterator[tuple[int, int, bytes]]:
         else:
             _, _, head, entries = heapq.heappop(heads)
             yield head
-        following = next(entries, None)
-        if following is not None:
-            heapq.heappush(heads, (following[0], next(number), following, entries))
+        next_entry = next(entries, None)
+        if next_entry is not None:
+            heapq.heappush(heads, (next_entry[0], next(tie_breaker), next_entry, entries))
 
 
-def files_after(files: list[KeptFile], after: int) -> list[Path]:
+def files_after(files: list[ArchivedLogFile], after: int) -> list[Path]:
     """Return the files that may have entries after `after`. A file is skipped if its writer's next
     file starts at `after + 1` or earlier."""
-    following: dict[str, int] = {}
+    next_first_by_writer: dict[str, int] = {}
     found = []
     for file in reversed(files):
-        if file.first > after or following.get(file.writer, after + 2) > after + 1:
+        if file.first > after or next_first_by_writer.get(file.writer, after + 2) > after + 1:
             found.append(file.path)
-        following[file.writer] = file.first
+        next_first_by_writer[file.writer] = file.first
     return found[::-1]
 
 
-def follows(state: State, entry: bytes, digest: int) -> bool:
+def directly_follows(state: State, entry: bytes, digest: int) -> bool:
     """Return whether `entry` directly follows the state, that is, whether applying it gives this
     digest. The state is not changed: the test runs in a forked child, because a copy of millions of
     jobs may not fit in memory. Raises BackupError if the child fails."""
@@ -399,7 +405,7 @@ def follows(state: State, entry: bytes, digest: int) -> bool:
     try:
         child = os.fork()
         if not child:
-            run_child(lambda: _try(state, entry, digest, writer), writer)
+            run_child(lambda: _apply_and_report(state, entry, digest, writer), writer)
     finally:
         os.close(writer)
     with os.fdopen(reader, "rb") as answers:
@@ -413,6 +419,6 @@ def follows(state: State, entry: bytes, digest: int) -> bool:
     return answer == FOLLOWS
 
 
-def _try(state: State, entry: bytes, digest: int, pipe: int) -> None:
+def _apply_and_report(state: State, entry: bytes, digest: int, pipe: int) -> None:
     apply(state, decode_batch(entry))
     os.write(pipe, FOLLOWS if state.digest == digest else DOES_NOT_FOLLOW)

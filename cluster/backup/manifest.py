@@ -50,18 +50,19 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    bare = msgspec.structs.replace(manifest, check="")
-    text = msgspec.json.format(msgspec.json.encode(bare), indent=2) + b"\n"
+    without_checksum = msgspec.structs.replace(manifest, check="")
+    text = msgspec.json.format(msgspec.json.encode(without_checksum), indent=2) + b"\n"
     return text.replace(NO_CHECK, b'"check": "%s"' % hashlib.sha256(text).hexdigest().encode())
 
 
 def decode_manifest(data: bytes) -> Manifest:
     """Parse and verify a manifest. Raises ValueError if it is damaged or of an unknown format."""
     try:
-        found = msgspec.json.decode(data, type=_Format).format
-        if found != FORMAT:
+        format_version = msgspec.json.decode(data, type=_Format).format
+        if format_version != FORMAT:
             raise ValueError(
-                f"the backup's format {found} is unknown to this release, which reads {FORMAT}"
+                f"the backup's format {format_version} is unknown to this release, which reads "
+                f"{FORMAT}"
             )
         manifest = msgspec.json.decode(data, type=Manifest)
     except msgspec.DecodeError as error:

@@ -1,4 +1,4 @@
-"""Defines `Source`, the parts of a node that are needed to take a backup."""
+"""Defines `BackupSource`, the parts of a node that are needed to take a backup."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cluster.consensus import Consensus
 from cluster.history import History
 
 
-class Source(NamedTuple):
+class BackupSource(NamedTuple):
     """The parts of a node that a backup reads. `scratch` is a folder for temporary history
     copies."""
 

@@ -23,25 +23,25 @@ from typing import Any, BinaryIO
 from cluster.settings import without_credentials
 from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
 
-from .atomic_files import PART, final_name, make_folder, part_name, replace_file
+from .atomic_files import TEMPORARY_SUFFIX, final_name, make_folder, replace_file, temporary_name
 from .errors import BackupError
-from .layout_and_retention import FULL, OWNER_FILE, HistoryRangeCache
-from .log_archive import COPY, last_index
+from .layout_and_retention import FULL_BACKUP_NAME, OWNER_FILE, HistoryRangeCache
+from .log_archive import COPY_NAME, last_index
 from .log_archive import NAME as LOG
 from .tar_format import CHUNK_BYTES
 from .writable_check import require_folder
 
 NO_LOG = float("inf")
-EXTRA = "pip install 'quorate[stores]'"
+INSTALL_HINT = "pip install 'quorate[stores]'"
 WRITER = secrets.token_hex(4)  # One per process, so that a retry overwrites its own partial upload.
 
 
-def is_address(text: str) -> bool:
+def is_url(text: str) -> bool:
     """Return whether the text is a URL instead of a local path."""
     return "://" in text
 
 
-def reason(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Describe a store library's error. This avoids `repr`, which may include request headers with
     credentials."""
     if isinstance(error, BackupError):
@@ -49,13 +49,13 @@ def reason(error: Exception) -> str:
     return f"{type(error).__name__}: {without_credentials(str(error))}"
 
 
-def require_known(address: str) -> None:
+def require_supported_url(address: str) -> None:
     """Raise BackupError if no installed package supports the URL. This does not connect."""
     if importlib.util.find_spec("fsspec") is None:
-        raise BackupError(f"the backup store {address} needs fsspec: {EXTRA}")
+        raise BackupError(f"the backup store {address} needs fsspec: {INSTALL_HINT}")
     import fsspec
 
-    schemes = [link.partition("://")[0] for link in address.split("::") if is_address(link)]
+    schemes = [link.partition("://")[0] for link in address.split("::") if is_url(link)]
     try:
         for scheme in schemes:
             fsspec.get_filesystem_class(scheme)
@@ -73,17 +73,17 @@ class Store:
     def __init__(self, address: str) -> None:
         """Open the store, which for some schemes connects at once. Raises BackupError if the URL is
         invalid or its package is missing."""
-        require_known(address)
+        require_supported_url(address)
         import fsspec
         from fsspec.implementations.local import LocalFileSystem
 
         try:
             # Avoid a cached connection, which may have broken.
-            self._files, self._root = fsspec.url_to_fs(address, skip_instance_cache=True)
+            self._filesystem, self._root = fsspec.url_to_fs(address, skip_instance_cache=True)
         except ValueError as error:
             raise BackupError(f"the backup store {address} cannot be opened: {error}") from error
-        self._is_folder = isinstance(self._files, LocalFileSystem)
-        self._is_sftp = "sftp" in self._files.protocol
+        self._is_folder = isinstance(self._filesystem, LocalFileSystem)
+        self._is_sftp = "sftp" in self._filesystem.protocol
         # Bucket-based stores have no folders, and creating one would create the bucket.
         self._has_folders = self._root.startswith("/")
         self.address = address
@@ -97,8 +97,8 @@ class Store:
 
     def listed(self) -> dict[str, int]:
         """Return the size of each object by name. Raises FileNotFoundError for a missing folder."""
-        self._files.invalidate_cache()
-        found: list[dict[str, Any]] = self._files.ls(self._root, detail=True)
+        self._filesystem.invalidate_cache()
+        found: list[dict[str, Any]] = self._filesystem.ls(self._root, detail=True)
         return {one["name"].rsplit("/", 1)[-1]: one["size"] or 0 for one in found}
 
     @property
@@ -107,9 +107,9 @@ class Store:
 
     def mark(self) -> bytes | None:
         """Return the contents of the owner file, or None if there is none."""
-        self._files.invalidate_cache()
+        self._filesystem.invalidate_cache()
         try:
-            found: bytes = self._files.cat_file(f"{self._root}/{OWNER_FILE}")
+            found: bytes = self._filesystem.cat_file(f"{self._root}/{OWNER_FILE}")
         except FileNotFoundError:
             return None
         return found
@@ -120,7 +120,7 @@ class Store:
             if self._is_folder:
                 replace_file(Path(f"{self._root}/{OWNER_FILE}"), [data])
             else:
-                self._files.pipe_file(f"{self._root}/{OWNER_FILE}", data)
+                self._filesystem.pipe_file(f"{self._root}/{OWNER_FILE}", data)
 
     @contextlib.contextmanager
     def _writing_to(self) -> Iterator[None]:
@@ -129,7 +129,7 @@ class Store:
         if self._is_folder:
             make_folder(Path(self._root))
         elif self._has_folders:
-            self._files.makedirs(self._root, exist_ok=True)
+            self._filesystem.makedirs(self._root, exist_ok=True)
         try:
             yield
         except FileNotFoundError as error:
@@ -144,7 +144,7 @@ class Store:
         if self._has_folders:
             return
         try:
-            self._files.info(self._bucket)
+            self._filesystem.info(self._bucket)
         except FileNotFoundError as error:
             raise self._no_bucket() from error
 
@@ -162,8 +162,8 @@ class Store:
         """Return the highest log index in the store, or 0. Object names always give the exact
         index."""
         names = self.sizes()
-        fulls = [_full_index(name) for name in names if FULL.fullmatch(name)]
-        logs = [int(_last(name)) for name in names if _last(name) != NO_LOG]
+        fulls = [_full_index(name) for name in names if FULL_BACKUP_NAME.fullmatch(name)]
+        logs = [int(_last_log_index(name)) for name in names if _last_log_index(name) != NO_LOG]
         return max(fulls + logs, default=0)
 
     def put(self, path: Path, name: str) -> None:
@@ -176,41 +176,41 @@ class Store:
             with path.open("rb") as file:
                 replace_file(Path(target), iter(partial(file.read, CHUNK_BYTES), b""))
         elif self._is_sftp:
-            self._files.put_file(str(path), part_name(target, WRITER))
-            self._rename(part_name(target, WRITER), target)
+            self._filesystem.put_file(str(path), temporary_name(target, WRITER))
+            self._rename(temporary_name(target, WRITER), target)
         else:
-            put_file(self._files, path, target)
+            put_file(self._filesystem, path, target)
 
     def _rename(self, part: str, target: str) -> None:
         """Rename over SFTP. Overwriting needs an OpenSSH extension, so fall back to deleting
         first."""
         try:
-            self._files.mv(part, target)
+            self._filesystem.mv(part, target)
         except OSError:
-            if self._files.exists(target):
-                self._files.rm_file(target)
-            self._files.ftp.rename(part, target)
+            if self._filesystem.exists(target):
+                self._filesystem.rm_file(target)
+            self._filesystem.ftp.rename(part, target)
 
     def open(self, name: str) -> BinaryIO:
         """Open an object for reading, without downloading all of it."""
-        file: BinaryIO = self._files.open(f"{self._root}/{name}", "rb")
+        file: BinaryIO = self._filesystem.open(f"{self._root}/{name}", "rb")
         return file
 
     def get(self, name: str, folder: Path) -> Path:
-        get_file(self._files, f"{self._root}/{name}", folder / name)
+        get_file(self._filesystem, f"{self._root}/{name}", folder / name)
         return folder / name
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
-            self._files.rm_file(f"{self._root}/{name}")
+            self._filesystem.rm_file(f"{self._root}/{name}")
 
 
-class Copies:
+class BackupUploader:
     """Uploads a backup folder's files to a store, and applies retention to both."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.holdings = HistoryRangeCache(self._open)
+        self.history_ranges = HistoryRangeCache(self._open)
         self._names: dict[tuple[Path, int], str] = {}  # Object names of log files, by (path, size).
         self.sent_total = 0
         self.is_listed = False  # Whether `newest` has been read from the store.
@@ -222,13 +222,13 @@ class Copies:
     def send(self, folder: Path) -> None:
         """Upload the files that the store lacks. A log file that is still open is uploaded as it
         is, and again after it has grown."""
-        there = self.store.sizes()
-        self._note_newest(there)
+        remote_sizes = self.store.sizes()
+        self._note_newest(remote_sizes)
         for path, name, size in self._files(folder):
-            if there.get(name) != size and self._put(path, name):
+            if remote_sizes.get(name) != size and self._put(path, name):
                 self.sent_total += 1
-                there[name] = size
-        self._note_newest(there)
+                remote_sizes[name] = size
+        self._note_newest(remote_sizes)
 
     def _put(self, path: Path, name: str) -> bool:
         """Upload a file. Return False if another node that shares the folder has just deleted
@@ -242,7 +242,7 @@ class Copies:
         return True
 
     def _note_newest(self, names: Iterable[str]) -> None:
-        matches = filter(None, map(FULL.fullmatch, names))
+        matches = filter(None, map(FULL_BACKUP_NAME.fullmatch, names))
         self.is_listed = True
         self.newest = max(((int(match[1]), int(match[2])) for match in matches), default=(0, 0))
 
@@ -251,13 +251,13 @@ class Copies:
         from the folder and (on the leader) from the store. The store keeps a backup with finished
         jobs that no newer one has."""
         names = self.store.sizes()
-        fulls = sorted(name for name in names if FULL.fullmatch(name))
+        fulls = sorted(name for name in names if FULL_BACKUP_NAME.fullmatch(name))
         if len(fulls) < keep:
             return
-        oldest, spared = fulls[-keep], self.holdings.backups_to_retain(fulls, keep)
+        oldest, retained = fulls[-keep], self.history_ranges.backups_to_retain(fulls, keep)
         if leads:
             old = [name for name in names if _is_old(final_name(name), oldest)]
-            self.store.remove([name for name in old if name not in spared])
+            self.store.remove([name for name in old if name not in retained])
         for path, name, _ in self._files(folder):
             if _is_old(name, oldest):
                 path.unlink(missing_ok=True)
@@ -269,7 +269,7 @@ class Copies:
             return []
         found = []
         for path in sorted(folder.iterdir()):
-            if path.suffix == PART:
+            if path.suffix == TEMPORARY_SUFFIX:
                 continue  # It is still being written.
             with contextlib.suppress(FileNotFoundError):  # Another node has deleted it.
                 size = path.stat().st_size
@@ -278,7 +278,7 @@ class Copies:
         return found
 
     def _name(self, path: Path, size: int) -> str:
-        if FULL.fullmatch(path.name):
+        if FULL_BACKUP_NAME.fullmatch(path.name):
             return path.name
         match = LOG.fullmatch(path.name)
         if match is None:
@@ -292,18 +292,18 @@ class Copies:
 
 def _is_old(name: str, oldest: str) -> bool:
     """Return whether an object is a backup before `oldest`, or log that ends no later than it."""
-    if FULL.fullmatch(name):
+    if FULL_BACKUP_NAME.fullmatch(name):
         return name < oldest
-    return _last(name) <= _full_index(oldest)
+    return _last_log_index(name) <= _full_index(oldest)
 
 
 def _full_index(name: str) -> int:
-    match = FULL.fullmatch(name)
+    match = FULL_BACKUP_NAME.fullmatch(name)
     assert match is not None
     return int(match[1])
 
 
-def _last(name: str) -> float:
+def _last_log_index(name: str) -> float:
     """Return the last index in a log object's name, or infinity for any other name."""
     parts = name.split("-")
     return int(parts[2]) if LOG.fullmatch(name) and len(parts) == 4 else NO_LOG
@@ -312,7 +312,7 @@ def _last(name: str) -> float:
 def local_copy(text: str, folder: Path) -> Path:
     """Return a local path for a backup, downloading it to `folder` if needed. Raises
     BackupError."""
-    if not is_address(text):
+    if not is_url(text):
         return Path(text)
     root, _, name = text.rpartition("/")
     try:
@@ -320,7 +320,7 @@ def local_copy(text: str, folder: Path) -> Path:
     except BackupError:
         raise
     except Exception as error:  # Store libraries raise their own exception types.
-        raise BackupError(f"the backup {text} cannot be read: {reason(error)}") from error
+        raise BackupError(f"the backup {text} cannot be read: {describe_error(error)}") from error
 
 
 def fetched_log(text: str, folder: Path, after: int) -> Path:
@@ -328,28 +328,34 @@ def fetched_log(text: str, folder: Path, after: int) -> Path:
     Raises BackupError, also if there is no log.
     """
     try:
-        if not is_address(text):
+        if not is_url(text):
             _require_log(text, [path.name for path in Path(text).iterdir()])
             return Path(text)
         store = Store(text)
         names = list(store.sizes())
         _require_log(text, names)
-        logs = [name for name in names if COPY.search(name)]
-        newest = max(logs, key=lambda name: (_last(name) != NO_LOG, _last(name)))
+        logs = [name for name in names if COPY_NAME.search(name)]
+        newest = max(
+            logs, key=lambda name: (_last_log_index(name) != NO_LOG, _last_log_index(name))
+        )
         for name in logs:
-            if _last(name) > after or name == newest:  # The newest file shows where the log ends.
+            if (
+                _last_log_index(name) > after or name == newest
+            ):  # The newest file shows where the log ends.
                 store.get(name, folder)
     except BackupError:
         raise
     except Exception as error:
-        raise BackupError(f"the log archive {text} cannot be read: {reason(error)}") from error
+        raise BackupError(
+            f"the log archive {text} cannot be read: {describe_error(error)}"
+        ) from error
     return folder
 
 
 def _require_log(text: str, names: list[str]) -> None:
     """Raise BackupError if there is no log file, which would look like no changes since the
     backup."""
-    if not any(map(COPY.search, names)):
+    if not any(map(COPY_NAME.search, names)):
         raise BackupError(
             f"the location {text} has no archived log (log-....kept): give the folder that the "
             "backups are in, <backup_folder>/<cluster id>"

@@ -23,18 +23,18 @@ from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from .errors import BackupError
 from .manifest import MANIFEST, Manifest, decode_manifest
-from .tar_format import Bundle, stream
+from .tar_format import BackupReader, stream
 
 LAYERS_MAX = 5  # Allows, for example, a tar in a tar in a zip.
 CHUNK_BYTES = 1 << 20
 HEAD_BYTES = 32  # Enough to recognize the file type.
-COMPRESSED: dict[bytes, Callable[[Any], Any]] = {
+DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ\x00": lzma.open,
 }
 ZIP = b"PK\x03\x04"
-OTHERS = {
+UNSUPPORTED_FORMATS = {
     b"\x28\xb5\x2f\xfd": "is compressed with zstd: unpack it first (zstd -d)",
     b"\x04\x22\x4d\x18": "is compressed with lz4: unpack it first (lz4 -d)",
     b"7z\xbc\xaf": "is a 7z archive: unpack it first",
@@ -50,16 +50,19 @@ OTHERS = {
     b"<": "is a web page or an error in XML, not a backup: download it again",
 }
 # Errors of a damaged compressed stream.
-DAMAGED = (EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error)
-BROKEN = (*DAMAGED, OSError, tarfile.TarError, zipfile.BadZipFile)
-LOCKED = (RuntimeError, NotImplementedError)  # zipfile raises these for an encrypted archive.
+DECOMPRESSION_ERRORS = (EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error)
+ARCHIVE_ERRORS = (*DECOMPRESSION_ERRORS, OSError, tarfile.TarError, zipfile.BadZipFile)
+ENCRYPTED_ZIP_ERRORS = (
+    RuntimeError,
+    NotImplementedError,
+)  # zipfile raises these for an encrypted archive.
 
 
-def open_bundle(path: Path) -> Bundle:
+def open_bundle(path: Path) -> BackupReader:
     """Open a backup and read its manifest, without verifying its parts. Raises BackupError."""
-    with ExitStack() as opened:
+    with ExitStack() as stack:
         try:
-            scratch = opened.enter_context(OwnFolder("quorate-backup-"))
+            scratch = stack.enter_context(OwnFolder("quorate-backup-"))
         except OSError as error:
             raise BackupError(
                 f"the backup {path} cannot be opened, because no temporary folder can be created: "
@@ -67,7 +70,7 @@ def open_bundle(path: Path) -> Bundle:
             ) from error
         try:
             file = unpacked(path, scratch)
-            tar = opened.enter_context(tarfile.open(file, "r:"))
+            tar = stack.enter_context(tarfile.open(file, "r:"))
             first = tar.next()
             if first is None or first.name != MANIFEST:
                 raise ValueError(f"the archive does not begin with {MANIFEST}")
@@ -76,48 +79,54 @@ def open_bundle(path: Path) -> Bundle:
             if _is_system_error(error):
                 raise BackupError(f"the backup {path} cannot be read: {error}") from error
             raise BackupError(f"{path} is not a backup: {error}") from error
-        return Bundle(path, tar, manifest, file, opened.pop_all())
+        return BackupReader(path, tar, manifest, file, stack.pop_all())
 
 
 def manifest_of(file: BinaryIO) -> Manifest:
     """Read a backup's manifest, however it is packed, reading little beyond the file's start.
     Raises OSError or ValueError."""
-    with ExitStack() as opened:
+    with ExitStack() as stack:
         layer: IO[bytes] = file
         for _ in range(LAYERS_MAX):
             try:
                 head = layer.read(HEAD_BYTES)
                 layer.seek(0)
-                openers = [opener for magic, opener in COMPRESSED.items() if head.startswith(magic)]
+                openers = [
+                    opener for magic, opener in DECOMPRESSORS.items() if head.startswith(magic)
+                ]
                 if openers:
-                    layer = opened.enter_context(openers[0](layer))
+                    layer = stack.enter_context(openers[0](layer))
                     continue
-                name, layer = _first(layer, head.startswith(ZIP), opened)
+                name, layer = _manifest_or_first_member(layer, head.startswith(ZIP), stack)
                 if name == MANIFEST:
                     return decode_manifest(layer.read())
-            except (*BROKEN, *LOCKED) as error:
+            except (*ARCHIVE_ERRORS, *ENCRYPTED_ZIP_ERRORS) as error:
                 raise ValueError(str(error)) from error
     raise ValueError(f"the archive has no {MANIFEST}")
 
 
-def _first(archive: IO[bytes], is_zip: bool, opened: ExitStack) -> tuple[str, IO[bytes]]:
+def _manifest_or_first_member(
+    archive: IO[bytes], is_zip: bool, stack: ExitStack
+) -> tuple[str, IO[bytes]]:
     """Return the base name and open file of an archive's manifest, or else of its first member."""
     members: list[_Member]
     if is_zip:
-        files = opened.enter_context(zipfile.ZipFile(archive))
-        members = _of_zip(files)
+        files = stack.enter_context(zipfile.ZipFile(archive))
+        members = _zip_members(files)
     else:
-        tar = opened.enter_context(tarfile.TarFile(fileobj=archive))
+        tar = stack.enter_context(tarfile.TarFile(fileobj=archive))
         members = []
-        for member in _of_tar(tar):
+        for member in _tar_members(tar):
             members.append(member)
             if PurePosixPath(member.name).name == MANIFEST:
                 break
-    members = [one for one in members if not _is_desktop_metadata(one.name)]
+    members = [entry for entry in members if not _is_desktop_metadata(entry.name)]
     if not members:
         raise ValueError("the archive is empty")
-    found = next((one for one in members if PurePosixPath(one.name).name == MANIFEST), members[0])
-    return PurePosixPath(found.name).name, opened.enter_context(found.open())
+    found = next(
+        (entry for entry in members if PurePosixPath(entry.name).name == MANIFEST), members[0]
+    )
+    return PurePosixPath(found.name).name, stack.enter_context(found.open())
 
 
 def head_of(path: Path) -> bytes:
@@ -129,7 +138,7 @@ def head_of(path: Path) -> bytes:
 def open_decompressed(path: Path) -> IO[bytes]:
     """Open a file for reading, decompressing it if needed. Raises OSError."""
     head = head_of(path)
-    for magic, opener in COMPRESSED.items():
+    for magic, opener in DECOMPRESSORS.items():
         if head.startswith(magic):
             file: IO[bytes] = opener(path)
             return file
@@ -153,25 +162,25 @@ def unpacked(path: Path, scratch: Path) -> Path:
     file in `scratch`. Raises BackupError, naming the file type if it is recognized."""
     if not path.exists():
         raise BackupError(f"the backup {path} does not exist")
-    found = path
+    current = path
     for layer in range(LAYERS_MAX):
         try:
-            following = _without_a_layer(path, found, scratch / f"layer-{layer}")
-        except LOCKED as error:
+            unwrapped = _without_a_layer(path, current, scratch / f"layer-{layer}")
+        except ENCRYPTED_ZIP_ERRORS as error:
             raise BackupError(
                 f"the backup {path} cannot be unpacked: {error}; unpack it first"
             ) from error
-        except BROKEN as error:
+        except ARCHIVE_ERRORS as error:
             if getattr(error, "filename", None) is not None or _is_system_error(error):
                 raise BackupError(
                     f"the backup {path} cannot be unpacked into {scratch}: {error}"
                 ) from error
             raise BackupError(f"{path} is damaged or cut off: {error}; copy it again") from error
-        if found not in (path, following):
-            found.unlink()
-        if following == found:
-            return found
-        found = following
+        if current not in (path, unwrapped):
+            current.unlink()
+        if unwrapped == current:
+            return current
+        current = unwrapped
     raise BackupError(
         f"the file {path} is not a backup: it has more than {LAYERS_MAX} nested layers of "
         "compression or archives"
@@ -182,21 +191,22 @@ def _is_system_error(error: BaseException) -> bool:
     return isinstance(error, OSError) and error.errno is not None
 
 
-def _without_a_layer(origin: Path, path: Path, into: Path) -> Path:
-    """Remove one layer of packing, writing the result to `into`. Return `path` if it has none."""
+def _without_a_layer(origin: Path, path: Path, destination: Path) -> Path:
+    """Remove one layer of packing, writing the result to `destination`. Return `path` if it has
+    none."""
     if path.is_dir():
-        members = [_Member(one.name, partial(open_plain, one)) for one in path.iterdir()]
-        return _repacked(origin, members, into)
+        members = [_Member(entry.name, partial(open_plain, entry)) for entry in path.iterdir()]
+        return _repacked(origin, members, destination)
     head = head_of(path)
-    if any(head.startswith(magic) for magic in COMPRESSED):
+    if any(head.startswith(magic) for magic in DECOMPRESSORS):
         with open_decompressed(path) as file:
-            return _copied(file, into)
+            return _copied(file, destination)
     if head.startswith(ZIP):
         with zipfile.ZipFile(path) as archive:
-            return _repacked(origin, _of_zip(archive), into)
-    for magic, what in OTHERS.items():
+            return _repacked(origin, _zip_members(archive), destination)
+    for magic, explanation in UNSUPPORTED_FORMATS.items():
         if head.startswith(magic):
-            raise BackupError(f"{origin} {what}")
+            raise BackupError(f"{origin} {explanation}")
     if not head:
         raise BackupError(f"{origin} is not a backup: it is empty; copy it again")
     try:
@@ -204,18 +214,18 @@ def _without_a_layer(origin: Path, path: Path, into: Path) -> Path:
             first = tar.next()
             if first is None or first.name == MANIFEST:
                 return path
-            return _repacked(origin, [*_of_tar(tar)], into)
+            return _repacked(origin, [*_tar_members(tar)], destination)
     except tarfile.ReadError as error:
         raise BackupError(f"{origin} is not a backup: {error}") from error
 
 
-def _of_tar(tar: tarfile.TarFile) -> Iterator[_Member]:
+def _tar_members(tar: tarfile.TarFile) -> Iterator[_Member]:
     for info in tar:
         if info.isfile():
             yield _Member(info.name, partial(_part, tar, info))
 
 
-def _of_zip(archive: zipfile.ZipFile) -> list[_Member]:
+def _zip_members(archive: zipfile.ZipFile) -> list[_Member]:
     names = [name for name in archive.namelist() if not name.endswith("/")]
     return [_Member(name, partial(archive.open, name)) for name in names]
 
@@ -228,7 +238,11 @@ def _part(tar: tarfile.TarFile, info: tarfile.TarInfo) -> IO[bytes]:
 
 def _repacked(origin: Path, members: Iterable[_Member], into: Path) -> Path:
     """Rebuild a backup from its parts, or extract the only member of an archive."""
-    files = {PurePosixPath(one.name): one for one in members if not _is_desktop_metadata(one.name)}
+    files = {
+        PurePosixPath(entry.name): entry
+        for entry in members
+        if not _is_desktop_metadata(entry.name)
+    }
     manifests = [name for name in files if name.name == MANIFEST]
     if len(manifests) == 1:
         folder = manifests[0].parent
@@ -253,10 +267,10 @@ def _repacked(origin: Path, members: Iterable[_Member], into: Path) -> Path:
     if len(files) == 1:
         with next(iter(files.values())).open() as file:
             return _copied(file, into)
-    some = ", ".join(sorted(map(str, files))[:3]) or "nothing"
+    sample_names = ", ".join(sorted(map(str, files))[:3]) or "nothing"
     raise BackupError(
-        f"{origin} is not a backup, but has {len(files)} files in it ({some}): unpack it, and give "
-        "the backup that you want"
+        f"{origin} is not a backup, but has {len(files)} files in it ({sample_names}): unpack it, "
+        "and give the backup that you want"
     )
 
 

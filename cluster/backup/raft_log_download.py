@@ -21,15 +21,15 @@ from cluster.machine import snapshot
 
 from .errors import BackupError
 from .layout_and_retention import BackupFolder
-from .log_archive import files_after, kept_files
+from .log_archive import archived_log_files, files_after
 from .tar_format import (
     CHUNK_BYTES,
-    END,
+    END_OF_ARCHIVE,
     Extent,
     byte_chunks,
-    head_of_part,
     padding_of,
     size_of_tar,
+    tar_header,
 )
 
 IDENTITY = "identity.json"
@@ -41,11 +41,11 @@ NAME = re.compile(
     r"|past/(snap-\d+-\d+\.snap|\d+-\d+\.seg)"
     r"|backups/(full-\d+-\d+\.tar|log-\d+-[0-9a-f]+\.kept)"
 )
-FIRST = b"identity.json\0"  # a tar begins with the name of its first file
+TAR_PREFIX = b"identity.json\0"  # a tar begins with the name of its first file
 TRIES = 5
 
 
-class NodeLog:
+class LogExport:
     """An open export of a node's log that reaches back to `from_ms`. Call `close()` when done."""
 
     def __init__(self, data: Path, since_ms: float | None = None, backups: Path | None = None):
@@ -84,7 +84,7 @@ class NodeLog:
     def parts(self) -> Iterator[bytes | Extent]:
         """Yield the tar as non-empty headers, padding and file extents."""
         for name, file, size in self._files:
-            yield head_of_part(name, size, 0)
+            yield tar_header(name, size, 0)
             extent = Extent(file, size)
             if size:
                 yield extent
@@ -93,7 +93,7 @@ class NodeLog:
                 yield bytes(min(CHUNK_BYTES, size - missing))
             if padding := padding_of(size):
                 yield padding
-        yield END
+        yield END_OF_ARCHIVE
 
     def close(self) -> None:
         self._opened.close()
@@ -103,24 +103,24 @@ def _files_to_export(
     data: Path, since_ms: float, backups: Path | None
 ) -> tuple[int, list[tuple[str, Path]]]:
     """Return the earliest time covered, and the (name in the tar, path) of each file to export."""
-    working = [
+    current_files = [
         (str(path.relative_to(data)), path) for part in PARTS for path in sorted(data.glob(part))
     ]
-    from_ms, paths = _from_ms(data, [path for _, path in working]), working
+    from_ms, paths = _from_ms(data, [path for _, path in current_files]), current_files
     if since_ms < from_ms:
-        from_ms, kept = _archived_files_since(data / FOLDER, since_ms, from_ms)
-        paths = [*working[:1], *kept, *working[1:]]
+        from_ms, archived = _archived_files_since(data / FOLDER, since_ms, from_ms)
+        paths = [*current_files[:1], *archived, *current_files[1:]]
     if since_ms < from_ms and backups is not None:
         folder = BackupFolder(backups.parent, backups.name)
         fulls = [each for each in folder.full_backups() if each.created_ms < from_ms]
-        logs = kept_files(backups) if fulls else []
+        logs = archived_log_files(backups) if fulls else []
         if logs:
             before = [n for n, each in enumerate(fulls) if each.created_ms <= since_ms]
             first = max(before, default=0)
             chosen = [each.path for each in folder.full_backups()[first:]]
             chosen += files_after(logs, fulls[first].index)
             from_ms = fulls[first].created_ms
-            paths = [*working[:1], *((f"{BACKUPS}/{path.name}", path) for path in chosen)]
+            paths = [*current_files[:1], *((f"{BACKUPS}/{path.name}", path) for path in chosen)]
     return from_ms, paths
 
 
@@ -128,11 +128,11 @@ def _from_ms(data: Path, paths: list[Path]) -> int:
     """Return the time of the oldest snapshot. Without one, return 0 if nothing was compacted."""
     snapshots = [path for path in paths if path.suffix == ".snap"]
     if snapshots:
-        return _taken_ms(snapshots[0])
+        return _snapshot_time_ms(snapshots[0])
     return 0 if not (data / FOLDER).is_dir() else sys.maxsize
 
 
-def _taken_ms(path: Path) -> int:
+def _snapshot_time_ms(path: Path) -> int:
     return snapshot.read_header(chunks_of(SnapshotFile(path, 0, 0))).now_ms
 
 
@@ -140,24 +140,26 @@ def _archived_files_since(
     folder: Path, since_ms: float, from_ms: int
 ) -> tuple[int, list[tuple[str, Path]]]:
     """Select the archived files needed to reach `since_ms`, and return the time that they reach."""
-    kept = list_archive(folder)
-    starts = [(_taken_ms(each.path) if each.path.name else 0, each) for each in kept.starts]
+    archive = list_archive(folder)
+    starts = [
+        (_snapshot_time_ms(each.path) if each.path.name else 0, each) for each in archive.starts
+    ]
     if not starts:
         return from_ms, []
-    place = max((n for n, (at_ms, _) in enumerate(starts) if at_ms <= since_ms), default=0)
-    from_ms, first = starts[place]
-    chosen = [each.path for _, each in starts[place:] if each.path.name]
-    before = [n for n, each in enumerate(kept.segments) if each.base_index <= first.index]
-    chosen += [each.path for each in kept.segments[max(before, default=0) :]]
+    position = max((n for n, (at_ms, _) in enumerate(starts) if at_ms <= since_ms), default=0)
+    from_ms, first = starts[position]
+    chosen = [each.path for _, each in starts[position:] if each.path.name]
+    before = [n for n, each in enumerate(archive.segments) if each.base_index <= first.index]
+    chosen += [each.path for each in archive.segments[max(before, default=0) :]]
     return from_ms, [(f"{FOLDER}/{path.name}", path) for path in chosen]
 
 
-def is_log(path: Path) -> bool:
-    """Return whether `path` is a tar exported by `NodeLog`."""
+def is_log_export(path: Path) -> bool:
+    """Return whether `path` is a tar exported by `LogExport`."""
     if not path.is_file():
         return False
     with path.open("rb") as file:
-        return file.read(len(FIRST)) == FIRST
+        return file.read(len(TAR_PREFIX)) == TAR_PREFIX
 
 
 def unpack_log(path: Path, into: Path) -> None:

@@ -23,7 +23,7 @@ from cluster.machine.commands import Batch, RaiseLevel, RemoveWorker
 from cluster.machine.effects import Finished
 from cluster.machine.feature_level_support import LEVEL_4, LEVEL_5, LEVEL_12
 from cluster.machine.ids_after_restore import await_incarnation
-from cluster.machine.queue_and_task_controls import MESSAGES, SetControl
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, SetControl
 from cluster.machine.state import State
 from cluster.settings import Settings
 from cluster.step_result_spilling import StepStore
@@ -31,9 +31,9 @@ from cluster.step_result_spilling import StepStore
 from .archived_log_coverage import replay_to_the_end
 from .errors import BackupError
 from .job_history_backup import HistoryRestorer, missing_ranges, read_history, read_steps
-from .log_archive import Target, check_target, utc
+from .log_archive import ReplayTarget, check_target, utc
 from .manifest import HISTORY, STATE, STEPS
-from .tar_format import Bundle
+from .tar_format import BackupReader
 
 HISTORY_FILE = "history.sqlite"
 
@@ -62,7 +62,7 @@ class Restored:
     quiet: bool
 
 
-def load_state(bundle: Bundle, steps: StepStore | None = None) -> tuple[State, int, int]:
+def load_state(bundle: BackupReader, steps: StepStore | None = None) -> tuple[State, int, int]:
     """Load a backup's snapshot and return (state, index, term). Large step results spill to
     `steps`, or else to the system's temporary folder. Raises BackupError."""
     spill = (steps or StepStore()).spill_now
@@ -76,7 +76,7 @@ def load_state(bundle: Bundle, steps: StepStore | None = None) -> tuple[State, i
             ) from error
 
 
-def verify(bundle: Bundle) -> tuple[Restored, State]:
+def verify(bundle: BackupReader) -> tuple[Restored, State]:
     """Read the whole backup as a restore would, and return its summary and state. Raises
     BackupError."""
     bundle.check()
@@ -94,9 +94,9 @@ def verify(bundle: Bundle) -> tuple[Restored, State]:
 
 
 def restore(
-    bundle: Bundle,
+    bundle: BackupReader,
     settings: Settings,
-    target: Target | None,
+    target: ReplayTarget | None,
     ids_skipped: int,
     fence_above: int = 0,
 ) -> Restored:
@@ -112,10 +112,10 @@ def restore(
         check_target(target, index, state.now_ms)
     try:
         with new_folder(settings.data, settings.advertise) as folder:
-            past = HistoryRestorer(settings.data / HISTORY_FILE)
+            history = HistoryRestorer(settings.data / HISTORY_FILE)
             rolled = _roll_forward(
-                state, index, term, past, bundle, target, ids_skipped, settings.feature_level_max,
-                steps,
+                state, index, term, history, bundle, target, ids_skipped,
+                settings.feature_level_max, steps,
             )  # fmt: skip
             if fence_above:
                 state.next_token = max(state.next_token, fence_above + 1)
@@ -126,12 +126,12 @@ def restore(
                 settings.cluster_secret,
                 index=rolled.position,
                 term=rolled.term,
-                origin=_origin(bundle, rolled.position, ids_skipped, state),
+                origin=_origin_hash(bundle, rolled.position, ids_skipped, state),
                 chunks=snapshot.dump(state),
             )
     except (ConsensusStartError, HistoryError, OSError) as error:
         raise BackupError(str(error)) from error
-    return _summary(bundle, state, *rolled, past.rows)
+    return _summary(bundle, state, *rolled, history.rows)
 
 
 def _scratch_folder(data: Path) -> Path | None:
@@ -154,9 +154,9 @@ def _roll_forward(
     state: State,
     position: int,
     term: int,
-    past: HistoryRestorer,
-    bundle: Bundle,
-    target: Target | None,
+    history: HistoryRestorer,
+    bundle: BackupReader,
+    target: ReplayTarget | None,
     ids_skipped: int,
     level_max: int,
     step_store: StepStore,
@@ -166,25 +166,25 @@ def _roll_forward(
     try:
         if bundle.has(HISTORY):
             with bundle.open(HISTORY) as file:
-                past.read(file, state)
+                history.read(file, state)
         if bundle.has(STEPS):
             with bundle.open(STEPS) as file:
-                past.read_steps(file, state)
+                history.read_steps(file, state)
         cluster_id = bundle.manifest.cluster_id
         steps = replay_to_the_end(state, position, cluster_id, target) if target is not None else ()
         for step in steps:
-            past.add_effects(step.position, step.effects, state.now_ms)
+            history.add_effects(step.position, step.effects, state.now_ms)
             step_store.spill_now(state.tables.functions)
             position, term, entries = step.position, max(term, step.epoch), entries + 1
         running, dead = detach(state, ids_skipped, level_max)
-        past.add(position, dead)
-        past.finish(position, missing_ranges(bundle.manifest))
+        history.add(position, dead)
+        history.finish(position, missing_ranges(bundle.manifest))
     finally:
-        past.close()
+        history.close()
     return _RolledForward(position, term, entries, running)
 
 
-def _origin(bundle: Bundle, index: int, ids_skipped: int, state: State) -> bytes:
+def _origin_hash(bundle: BackupReader, index: int, ids_skipped: int, state: State) -> bytes:
     """Return a hash that identifies the restored state, so that members that were restored
     differently reject each other. It also covers the changes that earlier releases do not make.
     """
@@ -193,19 +193,19 @@ def _origin(bundle: Bundle, index: int, ids_skipped: int, state: State) -> bytes
         words.append(f"level {state.level}")
     if state.next_token:
         words.append(f"tokens {state.next_token}")
-    if is_quiet(state):
+    if pauses_alerts(state):
         words.append("quiet")
     return hashlib.sha256(" ".join(words).encode()).digest()
 
 
 def _summary(
-    bundle: Bundle, state: State, index: int, term: int, entries: int, running: int, rows: int
+    bundle: BackupReader, state: State, index: int, term: int, entries: int, running: int, rows: int
 ) -> Restored:
-    tables, lacks = state.tables, bundle.manifest.history_lacks
+    tables, gaps = state.tables, bundle.manifest.history_lacks
     return Restored(
         index, utc(state.now_ms), term, state.digest, len(tables.jobs), len(tables.dead),
-        len(tables.schedules), running, rows, None if lacks is None else not lacks, entries,
-        is_quiet(state),
+        len(tables.schedules), running, rows, None if gaps is None else not gaps, entries,
+        pauses_alerts(state),
     )  # fmt: skip
 
 
@@ -222,10 +222,10 @@ def _summary(
 
 IDS_SKIPPED = 1_000_000
 REASON = "the cluster was restored from a backup"
-RESUME_MESSAGES_COMMAND = f"quorate tasks resume {MESSAGES[1]}"
+RESUME_MESSAGES_COMMAND = f"quorate tasks resume {NOTIFICATION_LANE[1]}"
 
 
-def is_quiet(state: State) -> bool:
+def pauses_alerts(state: State) -> bool:
     """Return whether the state has alert channels, so that a restore pauses its alerts."""
     return len(state.tables.channels) > 0
 
@@ -256,9 +256,9 @@ def detach(
     state.level = level
     state.next_job_id += ids_skipped
     state.next_worker_id += ids_skipped
-    if is_quiet(state) and not state.tables.controls.holds(MESSAGES):
-        quiet = SetControl("task", MESSAGES[1], True, REASON)
-        apply(state, Batch(state.epoch, state.now_ms, [quiet], state.setbacks))
+    if pauses_alerts(state) and not state.tables.controls.holds(NOTIFICATION_LANE):
+        pause_alerts = SetControl("task", NOTIFICATION_LANE[1], True, REASON)
+        apply(state, Batch(state.epoch, state.now_ms, [pause_alerts], state.setbacks))
     if allows_fencing(level_max) and state.level < LEVEL_12:
         apply(state, Batch(state.epoch, state.now_ms, [RaiseLevel(LEVEL_12)], state.setbacks))
     if not level_max or level_max >= LEVEL_5:

@@ -19,8 +19,8 @@ from .atomic_files import replace_file
 from .errors import BackupError
 from .job_history_backup import write_history, write_steps
 from .manifest import HISTORY, STATE, STEPS, Manifest, Part
-from .node_interface import Source
-from .tar_format import Extent, measure, parts_of, stream
+from .node_interface import BackupSource
+from .tar_format import Extent, parts_of, size_and_checksum, stream
 
 
 @dataclass
@@ -29,17 +29,19 @@ class OpenBackup:
 
     manifest: Manifest
     files: dict[str, BinaryIO]
-    _open: ExitStack
+    _exit_stack: ExitStack
 
     def parts(self) -> Iterator[bytes | Extent]:
         """Yield the backup as tar headers, padding and file extents."""
         return parts_of(self.manifest, self.files)
 
     def close(self) -> None:
-        self._open.close()
+        self._exit_stack.close()
 
 
-async def take(source: Source, state: State, now_ms: int, *, with_history: bool) -> OpenBackup:
+async def take(
+    source: BackupSource, state: State, now_ms: int, *, with_history: bool
+) -> OpenBackup:
     """Take a backup of everything that this node has applied. Raises BackupError."""
     try:
         return await _take(source, state, now_ms, with_history)
@@ -50,30 +52,30 @@ async def take(source: Source, state: State, now_ms: int, *, with_history: bool)
         ) from error
 
 
-async def _take(source: Source, state: State, now_ms: int, with_history: bool) -> OpenBackup:
-    with ExitStack() as opened:
+async def _take(source: BackupSource, state: State, now_ms: int, with_history: bool) -> OpenBackup:
+    with ExitStack() as exit_stack:
         try:
             await source.consensus.snapshot_now()
             newest = source.consensus.newest_snapshot
             assert newest is not None
-            snap = opened.enter_context(newest.path.open("rb"))
-            cluster, index, term, part = await asyncio.to_thread(_examine, snap)
+            snapshot_file = exit_stack.enter_context(newest.path.open("rb"))
+            cluster, index, term, part = await asyncio.to_thread(_verify_snapshot, snapshot_file)
         except (SnapshotError, OSError) as error:
             raise BackupError(f"no snapshot could be taken: {error}") from error
-        files: dict[str, BinaryIO] = {STATE: snap}
+        files: dict[str, BinaryIO] = {STATE: snapshot_file}
         parts = {STATE: part}
-        lacks = source.history.missing_ranges(index) if with_history else None
+        missing_ranges = source.history.missing_ranges(index) if with_history else None
         if with_history:
-            file = opened.enter_context(tempfile.TemporaryFile(dir=source.scratch))
+            file = exit_stack.enter_context(tempfile.TemporaryFile(dir=source.scratch))
             # At this level, no earlier release will read the backup.
             as_stored = state.level >= LEVEL_10
             await write_history(source.history, index, file, as_stored=as_stored)
             files[HISTORY] = file
-            parts[HISTORY] = await asyncio.to_thread(measure, file)
-            file = opened.enter_context(tempfile.TemporaryFile(dir=source.scratch))
+            parts[HISTORY] = await asyncio.to_thread(size_and_checksum, file)
+            file = exit_stack.enter_context(tempfile.TemporaryFile(dir=source.scratch))
             if await write_steps(source.history, file):
                 files[STEPS] = file
-                parts[STEPS] = await asyncio.to_thread(measure, file)
+                parts[STEPS] = await asyncio.to_thread(size_and_checksum, file)
         tables = state.tables
         manifest = Manifest(
             cluster_id=cluster.hex(),
@@ -86,10 +88,10 @@ async def _take(source: Source, state: State, now_ms: int, with_history: bool) -
             dead_letters=len(tables.dead),
             schedules=len(tables.schedules),
             has_history=with_history,
-            history_lacks=lacks,
+            history_lacks=missing_ranges,
             parts=parts,
         )
-        return OpenBackup(manifest, files, opened.pop_all())
+        return OpenBackup(manifest, files, exit_stack.pop_all())
 
 
 class _HashingReader:
@@ -111,27 +113,27 @@ class _HashingReader:
         return Part(self._size, self._digest.hexdigest())
 
 
-def _examine(snap: BinaryIO) -> tuple[bytes, int, int, Part]:
+def _verify_snapshot(snapshot_file: BinaryIO) -> tuple[bytes, int, int, Part]:
     """Verify a snapshot, rewind it, and return (cluster id, index, term, size and checksum).
 
     Raises BackupError on damage. An old file may have decayed, and a fresh checksum would hide
     that.
     """
-    measured = _HashingReader(snap)
+    reader = _HashingReader(snapshot_file)
     try:
-        cluster, index, term, chunks = read_copy(measured)
+        cluster, index, term, chunks = read_copy(reader)
         for _ in chunks:
             pass
     except SnapshotFileError as error:
         raise BackupError(
-            f"the snapshot for this backup is damaged: {snap.name}: {error}; ask another node for "
-            "a backup"
+            f"the snapshot for this backup is damaged: {snapshot_file.name}: {error}; ask another "
+            "node for a backup"
         ) from error
-    snap.seek(0)
-    return cluster, index, term, measured.part()
+    snapshot_file.seek(0)
+    return cluster, index, term, reader.part()
 
 
-def write_file(taken: OpenBackup, path: Path) -> None:
+def write_file(backup: OpenBackup, path: Path) -> None:
     """Write the backup to `path`, atomically and durably. Raises OSError."""
-    with closing(taken):
-        replace_file(path, stream(taken.manifest, taken.files))
+    with closing(backup):
+        replace_file(path, stream(backup.manifest, backup.files))

@@ -17,10 +17,10 @@ from .errors import BackupError
 from .manifest import MANIFEST, Manifest, Part, encode_manifest
 
 CHUNK_BYTES = 1 << 20
-END = bytes(2 * tarfile.BLOCKSIZE)  # The end-of-archive marker of a tar.
+END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)  # The end-of-archive marker of a tar.
 
 
-def measure(file: BinaryIO) -> Part:
+def size_and_checksum(file: BinaryIO) -> Part:
     """Return the size and checksum of the rest of a file, and rewind it."""
     digest, size = hashlib.sha256(), 0
     while chunk := file.read(CHUNK_BYTES):
@@ -64,8 +64,8 @@ def size_of(manifest: Manifest) -> int:
 
 def size_of_tar(sizes: dict[str, int]) -> int:
     """Return the size of a tar whose members have these names and sizes."""
-    return len(END) + sum(
-        len(head_of_part(name, size, 0)) + size + len(padding_of(size))
+    return len(END_OF_ARCHIVE) + sum(
+        len(tar_header(name, size, 0)) + size + len(padding_of(size))
         for name, size in sizes.items()
     )
 
@@ -78,10 +78,10 @@ def stream(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes]:
 def parts_of(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes | Extent]:
     """Yield the backup as non-empty tar headers, padding and file extents."""
     text = encode_manifest(manifest)
-    yield head_of_part(MANIFEST, len(text), manifest.created_ms)
+    yield tar_header(MANIFEST, len(text), manifest.created_ms)
     yield text + padding_of(len(text))
     for name, part in manifest.parts.items():
-        yield head_of_part(name, part.bytes, manifest.created_ms)
+        yield tar_header(name, part.bytes, manifest.created_ms)
         extent = Extent(files[name], part.bytes)
         yield extent
         if extent.sent < part.bytes:
@@ -91,10 +91,10 @@ def parts_of(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes |
         # An empty chunk would look like the end of the stream.
         if padding := padding_of(part.bytes):
             yield padding
-    yield END
+    yield END_OF_ARCHIVE
 
 
-def head_of_part(name: str, size: int, created_ms: int) -> bytes:
+def tar_header(name: str, size: int, created_ms: int) -> bytes:
     info = tarfile.TarInfo(name)
     info.size, info.mtime, info.mode = size, created_ms // 1000, 0o600
     return info.tobuf(tarfile.PAX_FORMAT)
@@ -104,24 +104,29 @@ def padding_of(size: int) -> bytes:
     return bytes(-size % tarfile.BLOCKSIZE)
 
 
-class Bundle:
+class BackupReader:
     """An open backup, used as a context manager. `path` is the name that the user gave, and `file`
     is the plain tar that it was unpacked to."""
 
     def __init__(
-        self, path: Path, tar: tarfile.TarFile, manifest: Manifest, file: Path, opened: ExitStack
+        self,
+        path: Path,
+        tar: tarfile.TarFile,
+        manifest: Manifest,
+        file: Path,
+        exit_stack: ExitStack,
     ) -> None:
         self.path = path
         self.manifest = manifest
         self._tar = tar
         self._file = file
-        self._opened = opened
+        self._exit_stack = exit_stack
 
-    def __enter__(self) -> Bundle:
+    def __enter__(self) -> BackupReader:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._opened.close()
+        self._exit_stack.close()
 
     def has(self, name: str) -> bool:
         return name in self.manifest.parts
@@ -143,32 +148,32 @@ class Bundle:
         for name, part in self.manifest.parts.items():
             try:
                 with self.open(name) as file:
-                    found = measure(file)
+                    actual = size_and_checksum(file)
             except (OSError, tarfile.TarError) as error:
                 raise BackupError(
                     f"the backup {self.path}: {name} cannot be read: {error}; copy the backup again"
                 ) from error
-            if found != part:
+            if actual != part:
                 raise BackupError(
-                    f"the backup {self.path}: {name} is damaged ({found.bytes} bytes, sha256 "
-                    f"{found.sha256}; it had {part.bytes}, {part.sha256}): use an undamaged copy "
+                    f"the backup {self.path}: {name} is damaged ({actual.bytes} bytes, sha256 "
+                    f"{actual.sha256}; it had {part.bytes}, {part.sha256}): use an undamaged copy "
                     "or a different backup"
                 )
         self._check_end()
 
     def _check_end(self) -> None:
         """Detect a truncated copy, even if it lacks only the end-of-archive marker."""
-        content, padding = 0, b""
+        content_end, padding = 0, b""
         # The file ends right after the last part, without padding.
         with suppress(tarfile.TarError):
             for part in self._tar:
-                content, padding = part.offset_data + part.size, padding_of(part.size)
-        end = content + len(padding) + len(END)
+                content_end, padding = part.offset_data + part.size, padding_of(part.size)
+        end = content_end + len(padding) + len(END_OF_ARCHIVE)
         size = self._file.stat().st_size
         # Earlier releases omitted the marker if the last part filled its block. Such a file is
         # complete.
-        is_unmarked = size == content and not padding
-        if size < end and not is_unmarked:
+        lacks_end_marker = size == content_end and not padding
+        if size < end and not lacks_end_marker:
             raise BackupError(
                 f"the backup {self.path} is cut off at {size} of {end} bytes: copy it again"
             )

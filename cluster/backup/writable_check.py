@@ -6,7 +6,7 @@ import errno
 import os
 from pathlib import Path
 
-from .atomic_files import make_folder, part_name
+from .atomic_files import make_folder, temporary_name
 from .errors import BackupError
 
 PROBE = "probe"
@@ -27,7 +27,7 @@ def require_writable(folder: Path) -> None:
     """Create the folder if needed, then write and delete a test file. Raises OSError, and may hang
     on an unresponsive mount."""
     make_folder(folder)
-    path = folder / part_name(PROBE)
+    path = folder / temporary_name(PROBE)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         os.write(descriptor, bytes(PROBE_BYTES))

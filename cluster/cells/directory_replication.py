@@ -33,7 +33,7 @@ from cluster.machine.cells import HOME, Cell, CopyDirectory, Placement, PutCell,
 from cluster.machine.commands import Command
 from cluster.machine.state import State
 
-HOLD_SECONDS = 1.0  # Short, so that a cell soon notices a node of `home` that has gone silent.
+LONG_POLL_SECONDS = 1.0  # Short, so that a cell soon notices a node of `home` that has gone silent.
 COPY_SECONDS = 2.0  # How long a change of keys waits for the cells.
 ABSENT_SECONDS = 5.0  # A change does not wait for a cell that has not polled for this long.
 
@@ -54,10 +54,12 @@ class Publisher:
         self._clock = clock
         self._directory = Directory()
         self._lock = asyncio.Lock()
-        self._name = secrets.token_hex(8)  # Receipts of other publishers mean nothing here.
-        self._began_s = _now_s()
+        self._publisher_id = secrets.token_hex(8)  # Receipts of other publishers mean nothing here.
+        self._started_s = _now_s()
         self._polled_s: dict[str, float] = {}
-        self._copied: dict[str, int] = {}  # The generation that each cell has committed.
+        self._copied_generations: dict[
+            str, int
+        ] = {}  # The generation that each cell has committed.
         self._changed = asyncio.Event()
         self._progressed = asyncio.Event()
 
@@ -71,40 +73,40 @@ class Publisher:
 
     def unsynced_cells(self) -> list[str]:
         """Return the cells that may have rows that `home` does not have yet."""
-        return [name for name in self.other_cells() if name not in self._copied]
+        return [name for name in self.other_cells() if name not in self._copied_generations]
 
     def silences_s(self) -> dict[str, float]:
         """Return for how long each cell has not polled."""
         now_s = _now_s()
         return {
-            name: now_s - self._polled_s.get(name, self._began_s) for name in self.other_cells()
+            name: now_s - self._polled_s.get(name, self._started_s) for name in self.other_cells()
         }
 
     async def answer(self, request: SyncRequest) -> SyncAnswer:
         """Answer a poll, after a wait if the cell is up to date. Raises ProblemError."""
         name = request.cell.name
-        self._require_known(request)
-        if (news := news_in(self._state(), request)) is not None:
-            await self._propose(news)
+        self._require_registered(request)
+        if (command := command_for_newer_rows(self._state(), request)) is not None:
+            await self._propose(command)
         row = tables.cells(self._state()).find(name)
         if row is not None and row.urls and request.urls != row.urls:
             await self._propose(PutCell(name, request.urls))
         self._polled_s[name] = _now_s()
-        publisher, _, generation = request.receipt.partition(":")
-        if publisher == self._name and generation.isdecimal():
-            self._copied[name] = int(generation[:18])
+        publisher_id, _, generation = request.receipt.partition(":")
+        if publisher_id == self._publisher_id and generation.isdecimal():
+            self._copied_generations[name] = int(generation[:18])
             progressed, self._progressed = self._progressed, asyncio.Event()
             progressed.set()
         changed = self._changed
-        answer = await self._compare(request)
+        answer = await self._build_answer(request)
         if answer.buckets or answer.receipt != request.receipt:
             return answer
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(HOLD_SECONDS):
+            async with asyncio.timeout(LONG_POLL_SECONDS):
                 await changed.wait()
-        return await self._compare(request)
+        return await self._build_answer(request)
 
-    def _require_known(self, request: SyncRequest) -> None:
+    def _require_registered(self, request: SyncRequest) -> None:
         """Refuse a cluster that only claims to be a cell, such as a restored copy in a drill."""
         claimed = request.cell
         row = tables.cells(self._state()).find(claimed.name)
@@ -123,11 +125,11 @@ class Publisher:
                 f"this cluster, run `quorate cells add {row.name} {','.join(request.urls)}`.",
             )
 
-    async def _compare(self, request: SyncRequest) -> SyncAnswer:
+    async def _build_answer(self, request: SyncRequest) -> SyncAnswer:
         async with self._lock:
             is_confirmed = tables.is_confirmed(self._state())
             await Slices(self._clock).run(self._directory.refresh(self._state()))
-            receipt = f"{self._name}:{self._directory.generation}"
+            receipt = f"{self._publisher_id}:{self._directory.generation}"
             answer = self._directory.answer(request.checksums, receipt)
         answer.is_confirmed = is_confirmed
         return answer
@@ -142,7 +144,11 @@ class Publisher:
 
         def behind() -> dict[str, float]:
             silences_s = self.silences_s().items()
-            return {name: s for name, s in silences_s if self._copied.get(name, 0) < generation}
+            return {
+                name: s
+                for name, s in silences_s
+                if self._copied_generations.get(name, 0) < generation
+            }
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(COPY_SECONDS):
@@ -159,16 +165,16 @@ class Subscriber:
         state: Callable[[], State],
         propose: Propose,
         clock: Clock,
-        ask: Callable[[SyncRequest], Awaitable[SyncAnswer]],
+        send_request: Callable[[SyncRequest], Awaitable[SyncAnswer]],
     ) -> None:
         self._state = state
         self._propose = propose
         self._clock = clock
-        self._ask = ask
+        self._send_request = send_request
         self._directory = Directory()
         self._receipt = ""
-        self._cells: list[Cell] = []
-        self._placements: list[Placement] = []
+        self._newer_cells: list[Cell] = []
+        self._newer_placements: list[Placement] = []
         self.synced_s = _now_s()  # When the copy was last known to be current.
         self.is_stuck = False  # The copies differ, and neither has the higher version.
 
@@ -179,18 +185,22 @@ class Subscriber:
         """
         state = self._state()
         await Slices(self._clock).run(self._directory.refresh(state))
-        own = tables.cells(state).find(tables.own_cell(state))
-        assert own is not None, "a cell has no row of its own"
+        own_cell = tables.cells(state).find(tables.own_cell(state))
+        assert own_cell is not None, "a cell has no row of its own"
         # `home` takes a receipt as proof that it has all rows in which this cell is ahead.
-        receipt = self._receipt if len(self._placements) <= COMMAND_ROWS else ""
-        ahead = self._cells, self._placements[:COMMAND_ROWS]
-        answer = await self._ask(SyncRequest(own, urls, self._directory.checksums, receipt, *ahead))
+        receipt = self._receipt if len(self._newer_placements) <= COMMAND_ROWS else ""
+        newer_rows = self._newer_cells, self._newer_placements[:COMMAND_ROWS]
+        answer = await self._send_request(
+            SyncRequest(own_cell, urls, self._directory.checksums, receipt, *newer_rows)
+        )
         difference = self._directory.difference(answer)
         for command in difference.commands:
             await self._propose(command)
-        self._cells, self._placements = difference.cells, difference.placements
-        has_moved = difference.commands or self._cells or self._placements
-        self.is_stuck = bool(answer.buckets) and not has_moved and answer.receipt == self._receipt
+        self._newer_cells, self._newer_placements = difference.cells, difference.placements
+        has_progressed = difference.commands or self._newer_cells or self._newer_placements
+        self.is_stuck = (
+            bool(answer.buckets) and not has_progressed and answer.receipt == self._receipt
+        )
         self._receipt = answer.receipt
         if answer.receipt:
             self.synced_s = _now_s()
@@ -210,7 +220,7 @@ class Subscriber:
 BUCKETS = 256
 ANSWER_ROWS = 5_000  # An answer takes no further bucket once it has this many rows.
 COMMAND_ROWS = 1_000
-HASHED_AT_ONCE = 200
+ROWS_PER_YIELD = 200
 _CHECKSUMS = struct.Struct(f"<{BUCKETS}Q")
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -226,7 +236,7 @@ class SyncRequest(Struct):
     urls: Urls
     checksums: Annotated[bytes, Meta(min_length=_CHECKSUMS.size, max_length=_CHECKSUMS.size)]
     receipt: str = ""
-    cells: Annotated[list[Cell], Meta(max_length=tables.NUMBER_MAX + 1)] = []
+    cells: Annotated[list[Cell], Meta(max_length=tables.CELL_NUMBER_MAX + 1)] = []
     placements: Annotated[list[Placement], Meta(max_length=COMMAND_ROWS)] = []
 
 
@@ -280,8 +290,13 @@ class Directory:
 
     def __init__(self) -> None:
         self.generation = 0
-        self._mark: object = None
-        self._known: dict[type, dict[str, Any]] = {Cell: {}, Placement: {}, Key: {}, SignOn: {}}
+        self._version_token: object = None
+        self._rows_by_type: dict[type, dict[str, Any]] = {
+            Cell: {},
+            Placement: {},
+            Key: {},
+            SignOn: {},
+        }
         self._buckets: list[dict[tuple[type, str], Row]] = [{} for _ in range(BUCKETS)]
         self._checksums = [0] * BUCKETS
 
@@ -295,10 +310,10 @@ class Directory:
         """
         keys = views.keys(state)
         sign_ons = {row.name: row for row in access_views.sign_ons(state).rows()}
-        mark = keys.mark  # It is also replaced when a cell or a placement changes.
-        if mark is self._mark and sign_ons == self._known[SignOn]:
+        version_token = keys.cache_token  # It is also replaced when a cell or a placement changes.
+        if version_token is self._version_token and sign_ons == self._rows_by_type[SignOn]:
             return
-        self._mark = None  # The next call starts again if this one is cancelled.
+        self._version_token = None  # The next call starts again if this one is cancelled.
         current: dict[type, dict[str, Any]] = {
             Cell: {row.name: row for row in tables.cells(state).rows()},
             Placement: {row.tenant: row for row in tables.placements(state).rows()},
@@ -306,22 +321,24 @@ class Directory:
             SignOn: sign_ons,
         }
         for kind, rows in current.items():
-            known = self._known[kind]
-            changed = [name for name, row in rows.items() if known.get(name) is not row]
-            for count, name in enumerate(chain(changed, known.keys() - rows.keys()), 1):
+            cached_rows = self._rows_by_type[kind]
+            changed = [name for name, row in rows.items() if cached_rows.get(name) is not row]
+            for count, name in enumerate(chain(changed, cached_rows.keys() - rows.keys()), 1):
                 self._replace(kind, name, rows.get(name))
-                if count % HASHED_AT_ONCE == 0:
+                if count % ROWS_PER_YIELD == 0:
                     yield
-        self._mark = mark
+        self._version_token = version_token
         self.generation += 1
 
     def _replace(self, kind: type, name: str, new: Row | None) -> None:
-        if (old := self._known[kind].pop(name, None)) is not None:
-            del self._buckets[self._toggle(old)][kind, name]
+        if (old := self._rows_by_type[kind].pop(name, None)) is not None:
+            del self._buckets[self._toggle_checksum(old)][kind, name]
         if new is not None:
-            self._buckets[self._toggle(new)][kind, name] = self._known[kind][name] = new
+            self._buckets[self._toggle_checksum(new)][kind, name] = self._rows_by_type[kind][
+                name
+            ] = new
 
-    def _toggle(self, row: Row) -> int:
+    def _toggle_checksum(self, row: Row) -> int:
         """Add a row to the checksum of its bucket, or take it out again. Return the bucket."""
         bucket = bucket_of(row)
         digest = hashlib.blake2b(_encode((type(row).__name__, row)), digest_size=8).digest()
@@ -330,74 +347,85 @@ class Directory:
 
     def answer(self, checksums: bytes, receipt: str) -> SyncAnswer:
         """Return the rows that a cell with these checksums lacks. This runs in `home`."""
-        answer, size = SyncAnswer(receipt=receipt), 0
+        answer, row_count = SyncAnswer(receipt=receipt), 0
         lists: dict[type, list[Any]] = {
             Cell: answer.cells,
             Placement: answer.placements,
             Key: answer.keys,
             SignOn: answer.sign_ons,
         }
-        for bucket, theirs in enumerate(_CHECKSUMS.unpack(checksums)):
-            if theirs == self._checksums[bucket]:
+        for bucket, their_checksum in enumerate(_CHECKSUMS.unpack(checksums)):
+            if their_checksum == self._checksums[bucket]:
                 continue
-            if size >= ANSWER_ROWS:
+            if row_count >= ANSWER_ROWS:
                 answer.receipt = ""
                 break
             answer.buckets.append(bucket)
-            size += len(self._buckets[bucket])
+            row_count += len(self._buckets[bucket])
             for row in self._buckets[bucket].values():
                 lists[type(row)].append(row)
         if answer.buckets:
-            admins = (key for key in self._known[Key].values() if key.is_lasting_admin)
+            admins = (key for key in self._rows_by_type[Key].values() if key.is_lasting_admin)
             answer.admin = next(admins, None)
         return answer
 
     def difference(self, answer: SyncAnswer) -> Difference:
         """Compare `home`'s answer with this copy. This runs in the other cells."""
         rows: Iterable[Row] = chain(answer.cells, answer.placements, answer.keys, answer.sign_ons)
-        theirs = {(type(row), name_of(row)): row for row in rows}
-        ours = {at: row for bucket in answer.buckets for at, row in self._buckets[bucket].items()}
-        new: dict[type, list[Any]] = {Cell: [], Placement: [], Key: [], SignOn: []}
-        left: dict[type, list[Any]] = {Cell: [], Placement: [], Key: [], SignOn: []}
-        for at, row in theirs.items():
-            if _replaces(row, ours.get(at)):
-                new[type(row)].append(row)
-        for at, row in ours.items():
+        home_rows = {(type(row), name_of(row)): row for row in rows}
+        local_rows = {
+            row_key: row
+            for bucket in answer.buckets
+            for row_key, row in self._buckets[bucket].items()
+        }
+        to_copy: dict[type, list[Any]] = {Cell: [], Placement: [], Key: [], SignOn: []}
+        local_only: dict[type, list[Any]] = {Cell: [], Placement: [], Key: [], SignOn: []}
+        for row_key, row in home_rows.items():
+            if _supersedes(row, local_rows.get(row_key)):
+                to_copy[type(row)].append(row)
+        for row_key, row in local_rows.items():
             is_versioned = isinstance(row, Cell | Placement)
-            if at not in theirs or (is_versioned and _replaces(row, theirs[at])):
-                left[type(row)].append(row)
-        commands = [CopyDirectory(cells=part) for part in _parts(new[Cell])]
+            if row_key not in home_rows or (is_versioned and _supersedes(row, home_rows[row_key])):
+                local_only[type(row)].append(row)
+        commands = [CopyDirectory(cells=part) for part in _batches(to_copy[Cell])]
         # Placements come before keys, so that no key is ever routed to its tenant's former cell.
-        commands += [CopyDirectory(placements=part) for part in _parts(new[Placement])]
+        commands += [CopyDirectory(placements=part) for part in _batches(to_copy[Placement])]
         admin = () if answer.admin is None else (answer.admin,)
-        revoked = [key.id for key in left[Key]]
-        commands += [CopyDirectory(keys=admin, revoked=part) for part in _parts(revoked)]
-        commands += [CopyDirectory(keys=(*admin, *part)) for part in _parts(new[Key])]
-        if new[SignOn] or left[SignOn]:
-            kept = {**self._known[SignOn], **{row.name: row for row in new[SignOn]}}
-            sign_ons = tuple(row for row in kept.values() if row not in left[SignOn])
+        revoked = [key.id for key in local_only[Key]]
+        commands += [CopyDirectory(keys=admin, revoked=part) for part in _batches(revoked)]
+        commands += [CopyDirectory(keys=(*admin, *part)) for part in _batches(to_copy[Key])]
+        if to_copy[SignOn] or local_only[SignOn]:
+            merged_sign_ons = {
+                **self._rows_by_type[SignOn],
+                **{row.name: row for row in to_copy[SignOn]},
+            }
+            sign_ons = tuple(
+                row for row in merged_sign_ons.values() if row not in local_only[SignOn]
+            )
             commands.append(CopyDirectory(sign_ons=sign_ons))
-        return Difference(commands, left[Cell], left[Placement])
+        return Difference(commands, local_only[Cell], local_only[Placement])
 
 
-def _replaces(row: Any, old: Any) -> bool:
+def _supersedes(row: Any, old: Any) -> bool:
     if old is None:
         return True
     return bool(row.version > old.version if isinstance(row, Cell | Placement) else row != old)
 
 
-def _parts(rows: list[Any]) -> Iterator[tuple[Any, ...]]:
-    return (tuple(rows[at : at + COMMAND_ROWS]) for at in range(0, len(rows), COMMAND_ROWS))
+def _batches(rows: list[Any]) -> Iterator[tuple[Any, ...]]:
+    return (
+        tuple(rows[start : start + COMMAND_ROWS]) for start in range(0, len(rows), COMMAND_ROWS)
+    )
 
 
-def news_in(state: State, request: SyncRequest) -> CopyDirectory | None:
+def command_for_newer_rows(state: State, request: SyncRequest) -> CopyDirectory | None:
     """Return the command with which `home` stores the directory rows that are newer in the polling
     cell, or None if there are none.
     """
     cells, placements = tables.cells(state), tables.placements(state)
     reported = (request.cell, *request.cells)
     command = CopyDirectory(
-        tuple(row for row in reported if _replaces(row, cells.find(row.name))),
-        tuple(row for row in request.placements if _replaces(row, placements.find(row.tenant))),
+        tuple(row for row in reported if _supersedes(row, cells.find(row.name))),
+        tuple(row for row in request.placements if _supersedes(row, placements.find(row.tenant))),
     )
     return command if command.cells or command.placements else None

@@ -31,7 +31,13 @@ from cluster.cells.directory_replication import (
     SyncRequest,
 )
 from cluster.cells.peer_cell_client import Peers, own_urls
-from cluster.cells.router import ROUTED_TO, TENANT, Router, changes_directory, is_about_cluster
+from cluster.cells.router import (
+    ROUTED_TO,
+    TENANT_ROUTE,
+    Router,
+    changes_directory,
+    is_about_cluster,
+)
 from cluster.cells.split_coordinator import Splitter
 from cluster.machine import cells as tables
 from cluster.machine.base.named_resources import NamedRows
@@ -49,23 +55,28 @@ MSGPACK = "application/msgpack"
 RETRY_SECONDS = 0.25
 CHECK_SECONDS = 1.0
 DELETION_SECONDS = 25.0
-SCANNED_AT_ONCE = 500
+NAMES_PER_YIELD = 500
 
 
 def departed_tenants(state: State) -> Steps[list[str]]:
     """Find the tenants that have work or definitions in this cell, but live in another."""
-    own = state.tables
-    names = [*own.queues, *own.dead.by_queue, *own.schedules, *own.locks.by_name]
-    names += [f"{row.owner}." for row in own.workflows.by_id.values()]
-    for table in own.standalone.values():
+    state_tables = state.tables
+    names = [
+        *state_tables.queues,
+        *state_tables.dead.by_queue,
+        *state_tables.schedules,
+        *state_tables.locks.by_name,
+    ]
+    names += [f"{row.owner}." for row in state_tables.workflows.by_id.values()]
+    for table in state_tables.standalone.values():
         names += table.by_name if isinstance(table, NamedRows) else ()
-    here, found = (None, tables.own_cell(state)), set()
+    local_owners, departed = (None, tables.own_cell(state)), set()
     for count, name in enumerate(names, 1):
-        if tables.owner_of(state, name) not in here:
-            found.add(name.partition(".")[0])
-        if count % SCANNED_AT_ONCE == 0:
+        if tables.owner_of(state, name) not in local_owners:
+            departed.add(name.partition(".")[0])
+        if count % NAMES_PER_YIELD == 0:
             yield
-    return sorted(found)
+    return sorted(departed)
 
 
 class CellRuntime:
@@ -85,7 +96,7 @@ class CellRuntime:
         self.publisher: Publisher | None = None  # Set on the leader of `home`.
         self._subscriber: Subscriber | None = None  # Set on the leader of any other cell.
         self._task: asyncio.Task[None] | None = None
-        self._trouble = ""  # Why the last round failed.
+        self._last_error = ""  # Why the last round failed.
         self._is_closed = False
         self._add_metrics()
 
@@ -98,20 +109,25 @@ class CellRuntime:
         """Whether this cell may serve requests and start jobs."""
         state = self._raft.state
         if tables.identity(state) is None:
-            return not (self._services.settings.restore_awaits_cells and state.first_own_id)
+            return not (
+                self._services.settings.restore_awaits_cells and state.first_id_after_restore
+            )
         return tables.is_confirmed(state)
 
     # -- requests --------------------------------------------------------------------------------
 
     async def forward(
-        self, request: web.Request, served: EndpointHandler, principal: Principal
+        self, request: web.Request, endpoint_handler: EndpointHandler, principal: Principal
     ) -> web.StreamResponse | None:
         """Return another cell's response, or None if this cell has to answer."""
         if principal.rights == {"node"}:
             return None
-        if not is_about_cluster(served.endpoint) and (problem := self.unready()) is not None:
+        if (
+            not is_about_cluster(endpoint_handler.endpoint)
+            and (problem := self.unready()) is not None
+        ):
             raise problem
-        return await self._router.forward(request, served, principal)
+        return await self._router.forward(request, endpoint_handler, principal)
 
     def unready(self) -> ProblemError | None:
         if self.is_ready:
@@ -137,29 +153,33 @@ class CellRuntime:
     def wrap_handler(self, endpoint: Endpoint, handler: Handler) -> Handler:
         """Return the handler for a request that this cell answers."""
         if endpoint.path == "/v1/access":
-            return partial(self._name_cell, handler)
+            return partial(self._add_cell_header, handler)
         if self.publisher is None or not changes_directory(endpoint):
             return handler
-        if endpoint.path == TENANT:
+        if endpoint.path == TENANT_ROUTE:
             return partial(self._delete_tenant, handler)
         return partial(self._publish, handler)
 
-    async def _name_cell(self, handler: Handler, request: web.Request) -> web.StreamResponse:
+    async def _add_cell_header(self, handler: Handler, request: web.Request) -> web.StreamResponse:
         """Run the handler, and add a response header with this cell's name. It tells the dashboard,
         drills and shared workers that there are cells.
         """
-        answer = await handler(request)
-        answer.headers[OWN_CELL_HEADER] = self.name
-        return answer
+        response = await handler(request)
+        response.headers[OWN_CELL_HEADER] = self.name
+        return response
 
     async def _publish(self, handler: Handler, request: web.Request) -> web.StreamResponse:
         """Hold back the response to a change until the other cells know the change. A new key then
         works everywhere at once, and a revoked key nowhere."""
-        answer = await handler(request)
+        response = await handler(request)
         publisher = self.publisher
-        if answer.status < 400 and publisher and (behind := await publisher.await_copies()):
-            answer.headers[BEHIND_HEADER] = ", ".join(behind)
-        return answer
+        if (
+            response.status < 400
+            and publisher
+            and (lagging_cells := await publisher.await_copies())
+        ):
+            response.headers[BEHIND_HEADER] = ", ".join(lagging_cells)
+        return response
 
     async def _delete_tenant(self, handler: Handler, request: web.Request) -> web.StreamResponse:
         """Delete a tenant's data in its cell, and its keys in `home`. Every step can be repeated.
@@ -171,17 +191,17 @@ class CellRuntime:
         cell = tables.cell_of(self._raft.state, tenant)
         if cell == HOME:
             return await self._publish(handler, request)
-        if (refusal := await self._delete_in(cell, request)) is not None:
-            return refusal
-        answer = await self._publish(handler, request)
-        if answer.status >= 400:
-            return answer
-        if (refusal := await self._delete_in(cell, request)) is not None:
-            return refusal
+        if (error_response := await self._delete_in(cell, request)) is not None:
+            return error_response
+        response = await self._publish(handler, request)
+        if response.status >= 400:
+            return response
+        if (error_response := await self._delete_in(cell, request)) is not None:
+            return error_response
 
         async def release(_: web.Request) -> web.StreamResponse:
             await propose(self._services, PlaceTenant(tenant, HOME))
-            return answer
+            return response
 
         return await self._publish(release, request)
 
@@ -202,20 +222,20 @@ class CellRuntime:
 
     def update(self) -> None:
         """Start or stop the leader's work. Call this when leadership or the directory changes."""
-        leads, is_home = self._raft.is_leader and not self._is_closed, self.name == HOME
-        self.splitter.update(may_lead=leads and self.is_ready)
+        is_leader, is_home = self._raft.is_leader and not self._is_closed, self.name == HOME
+        self.splitter.update(may_lead=is_leader and self.is_ready)
         if self.publisher is not None:
             self.publisher.wake()
-        if self._task is not None and (not leads or is_home != (self.publisher is not None)):
+        if self._task is not None and (not is_leader or is_home != (self.publisher is not None)):
             self._task.cancel()
             self._task = self.publisher = self._subscriber = None
-        if leads and self._task is None:
-            parts = (lambda: self._raft.state), self._propose, self._services.clock
-            self._trouble = ""
+        if is_leader and self._task is None:
+            arguments = (lambda: self._raft.state), self._propose, self._services.clock
+            self._last_error = ""
             if is_home:
-                self.publisher = Publisher(*parts)
+                self.publisher = Publisher(*arguments)
             else:
-                self._subscriber = Subscriber(*parts, self._ask_home)
+                self._subscriber = Subscriber(*arguments, self._ask_home)
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
 
     async def close(self) -> None:
@@ -229,17 +249,17 @@ class CellRuntime:
         while True:
             try:
                 pause_s = await self._round()
-                self._trouble = ""
+                self._last_error = ""
             except Exception as error:
                 problem, pause_s = problem_of(error), RETRY_SECONDS
-                trouble = repr(error) if problem is None else problem.detail
-                if not self._trouble:
+                message = repr(error) if problem is None else problem.detail
+                if not self._last_error:
                     log.warning(
                         "The directory of cells and tenants is not in sync: %s",
-                        trouble,
+                        message,
                         exc_info=not problem,
                     )
-                self._trouble = trouble
+                self._last_error = message
             await asyncio.sleep(pause_s)
 
     async def _round(self) -> float:
@@ -309,24 +329,24 @@ class CellRuntime:
         return {} if self.publisher is None else self.publisher.silences_s()
 
     def warnings(self) -> list[str]:
-        found = [
+        messages = [
             f"The cell {name} has not copied the directory of tenants and API keys from the home "
             f"cell for {age_s:.0f} s, so it still accepts keys that were revoked since."
             for name, age_s in self.ages_s().items()
             if age_s > ABSENT_SECONDS
         ]
         if not self.is_ready:
-            found.append(
+            messages.append(
                 f"The cell {self.name} is new, was restored or has failed over, and starts no jobs "
                 "until it has compared its directory with the other cells. If they are gone for "
                 "good, run `quorate cells confirm` against a node of this cell."
             )
         if self._subscriber is not None and self._subscriber.is_stuck:
-            found.append(
+            messages.append(
                 f"The cell {self.name} and the home cell disagree about a tenant or a cell. "
                 "Compare their directories before you place further tenants."
             )
-        return [*found, self._trouble] if self._trouble else found
+        return [*messages, self._last_error] if self._last_error else messages
 
     def _add_metrics(self) -> None:
         metrics = self._services.metrics

@@ -17,10 +17,10 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
 CONNECT_SECONDS = 2.0
-ANSWER_SECONDS = 3.0
+RESPONSE_TIMEOUT_S = 3.0
 SILENT_SECONDS = 3.0  # A node that owes an answer for this long is tried last ...
 RETRY_SECONDS = 30.0  # ... until this much time has passed.
-ANSWER_BYTES_MAX = 64 << 20
+RESPONSE_BYTES_MAX = 64 << 20
 
 
 class Reply(NamedTuple):
@@ -55,8 +55,8 @@ def own_urls(raft: RaftState, recorded: Iterable[str] = ()) -> tuple[str, ...]:
     `recorded` URLs are kept as well."""
     split = splits(raft.state).current  # Its members are about to become another cell.
     urls = [url for node, url in raft.addresses() if split is None or node not in split.members]
-    known = {url for url in urls if url is not None}
-    return tuple(sorted(known.union(recorded) if None in urls else known))[:64]
+    known_urls = {url for url in urls if url is not None}
+    return tuple(sorted(known_urls.union(recorded) if None in urls else known_urls))[:64]
 
 
 class Peers:
@@ -66,32 +66,32 @@ class Peers:
         self._settings = settings
         self._session: aiohttp.ClientSession | None = None
         self._leaders: dict[str, str] = {}
-        self._owes_since: dict[str, float] = {}
+        self._unanswered_since: dict[str, float] = {}
 
-    def in_turn(self, cell: str, urls: Iterable[str]) -> list[str]:
+    def ranked_urls(self, cell: str, urls: Iterable[str]) -> list[str]:
         """Return a cell's URLs with the most promising first."""
         now_s = asyncio.get_running_loop().time()
 
         def order(url: str) -> tuple[float, bool]:
-            since_s = self._owes_since.get(url, now_s)
+            since_s = self._unanswered_since.get(url, now_s)
             if now_s - since_s > RETRY_SECONDS:
-                del self._owes_since[url]
+                del self._unanswered_since[url]
             is_silent = SILENT_SECONDS <= now_s - since_s <= RETRY_SECONDS
             return since_s if is_silent else float("-inf"), url != self._leaders.get(cell)
 
         return sorted(urls, key=order)
 
     def note_request(self, url: str) -> None:
-        self._owes_since.setdefault(url, asyncio.get_running_loop().time())
+        self._unanswered_since.setdefault(url, asyncio.get_running_loop().time())
 
     def failed(self, url: str) -> None:
-        self._owes_since[url] = asyncio.get_running_loop().time() - SILENT_SECONDS
+        self._unanswered_since[url] = asyncio.get_running_loop().time() - SILENT_SECONDS
 
-    def answered(self, cell: str, url: str, status: int, headers: Mapping[str, str]) -> None:
+    def note_response(self, cell: str, url: str, status: int, headers: Mapping[str, str]) -> None:
         if status == 503:  # The node may be cut off from the rest of its cell.
             self.failed(url)
             return
-        self._owes_since.pop(url, None)
+        self._unanswered_since.pop(url, None)
         if (leader := headers.get(LEADER_HEADER)) is not None:
             self._leaders[cell] = leader
 
@@ -104,37 +104,37 @@ class Peers:
         key: str,
         body: bytes | None = None,
         headers: Mapping[str, str] | None = None,
-        seconds: float = ANSWER_SECONDS,
+        seconds: float = RESPONSE_TIMEOUT_S,
     ) -> Reply:
         """Send an idempotent request, given as method and path, to one node after another until a
         node handles it. Raises ProblemError if none does."""
         method, path = request
-        head = {"Authorization": f"Bearer {key}", **(headers or {})}
+        all_headers = {"Authorization": f"Bearer {key}", **(headers or {})}
         timeout = aiohttp.ClientTimeout(total=60, connect=CONNECT_SECONDS, sock_read=seconds)
         reason = "no address of the cell is known"
-        for url in self.in_turn(cell, urls):
+        for url in self.ranked_urls(cell, urls):
             try:
-                async with self._open().request(
-                    method, url + path, data=body, headers=head, timeout=timeout,
+                async with self._get_session().request(
+                    method, url + path, data=body, headers=all_headers, timeout=timeout,
                     allow_redirects=False,
-                ) as answer:  # fmt: skip
-                    if (answer.content_length or 0) > ANSWER_BYTES_MAX:
+                ) as response:  # fmt: skip
+                    if (response.content_length or 0) > RESPONSE_BYTES_MAX:
                         raise ValueError(
                             "the response to an internal request between cells is over the limit "
-                            f"of {ANSWER_BYTES_MAX >> 20} MiB"
+                            f"of {RESPONSE_BYTES_MAX >> 20} MiB"
                         )
-                    reply = Reply(answer.status, await answer.read())
+                    reply = Reply(response.status, await response.read())
             except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
                 self.failed(url)
                 reason = f"{url}: {str(error) or 'no answer in time'}"
                 continue
-            self.answered(cell, url, reply.status, answer.headers)
+            self.note_response(cell, url, reply.status, response.headers)
             if reply.status < 500:
                 return reply
             reason = f"{url}: {reply.problem[1]}"
         raise unreachable(cell, reason)
 
-    def _open(self) -> aiohttp.ClientSession:
+    def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None:
             connector = aiohttp.TCPConnector(limit=0, ssl=peer_context(self._settings))
             self._session = aiohttp.ClientSession(

@@ -32,15 +32,15 @@ from cluster.api.http.forwarding import (
     SESSION,
     HandedOverError,
     end_to_end,
+    forward_to,
     relay_websocket,
-    send_on,
 )
 from cluster.api.http.minimal_http import INDEX_HEADER
 from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
 from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
 from cluster.cells.peer_cell_client import Peers, unreachable
 from cluster.machine import cells as tables
-from cluster.machine.cells import HOME, RANGE_BITS
+from cluster.machine.cells import HOME, ID_RANGE_BITS
 from cluster.machine.state import State
 from quorate.wire.cluster import CELL_HEADER
 
@@ -54,29 +54,29 @@ class Router:
     def __init__(self, services: Services, peers: Peers) -> None:
         self._services = services
         self._peers = peers
-        self._open: Counter[str] = Counter()
+        self._in_flight: Counter[str] = Counter()
         self.forwarded: Counter[str] = Counter()
 
     async def forward(
-        self, request: web.Request, served: EndpointHandler, principal: Principal
+        self, request: web.Request, endpoint_handler: EndpointHandler, principal: Principal
     ) -> web.StreamResponse | None:
         """Return another cell's response, or None if this cell has to answer."""
-        state, endpoint = self._services.raft.state, served.endpoint
-        own, hops = tables.own_cell(state), request.headers.getall(ROUTED_TO, [])
+        state, endpoint = self._services.raft.state, endpoint_handler.endpoint
+        own_cell, hops = tables.own_cell(state), request.headers.getall(ROUTED_TO, [])
         if (
             principal.is_pinned
-            and principal.cell != own
+            and principal.cell != own_cell
             and tables.cells(state).find(principal.cell) is None
         ):
             raise ProblemError(
                 "unknown_cell", f"No cell is called {principal.cell:.40}. See `quorate cells list`."
             )
-        cells = await targets_of(state, request, served, principal)
-        if endpoint.method == "DELETE" and endpoint.path == TENANT:
+        cells = await targets_of(state, request, endpoint_handler, principal)
+        if endpoint.method == "DELETE" and endpoint.path == TENANT_ROUTE:
             cells = cells if hops[-1:] == cells else [HOME]  # `home` leads a tenant's deletion.
         if hops and hops[-1] in cells:
             cells = hops[-1:]
-        if cells == [own]:
+        if cells == [own_cell]:
             return None
         if len(hops) >= HOPS_MAX:
             raise ProblemError(
@@ -86,20 +86,25 @@ class Router:
             )
         if endpoint.upgrade:
             return await self._relay(request, cells[0], principal)
-        served.require_body_size(request.content_length or 0)
+        endpoint_handler.require_body_size(request.content_length or 0)
         if len(cells) > 1:
             return await self._search(request, endpoint, cells)
-        answer = await self._send(request, endpoint, cells[0])
-        if answer.status == 401 and own == HOME and principal.id and not endpoint.need.is_open:
+        response = await self._send(request, endpoint, cells[0])
+        if (
+            response.status == 401
+            and own_cell == HOME
+            and principal.id
+            and not endpoint.need.is_open
+        ):
             # `home` knows the key, and a 401 would make a worker give up.
             raise ProblemError(
                 "not_ready",
                 f"The cell {cells[0]} has not copied this API key from the home cell yet. Nothing "
                 "was applied. Try again.",
             )
-        if cells[0] == principal.cell and not answer.prepared:
-            answer.headers[CELL_HEADER] = principal.cell
-        return answer
+        if cells[0] == principal.cell and not response.prepared:
+            response.headers[CELL_HEADER] = principal.cell
+        return response
 
     async def _search(
         self, request: web.Request, endpoint: Endpoint, cells: list[str]
@@ -110,50 +115,50 @@ class Router:
         failure: ProblemError | None = None
         for cell in cells:
             try:
-                answer = await self._send(request, endpoint, cell)
+                response = await self._send(request, endpoint, cell)
             except ProblemError as problem:
                 if problem.code == "outcome_unknown":
                     raise
                 failure = problem
                 continue
-            if answer.status != 404 or answer.prepared:
-                return answer
+            if response.status != 404 or response.prepared:
+                return response
         if failure is not None:
             raise failure
-        return answer
+        return response
 
     async def _send(
         self, request: web.Request, endpoint: Endpoint, cell: str
     ) -> web.StreamResponse:
         """Send the request to a node of `cell`. A write that a node may have received is not sent
         to a second one."""
-        if self._open[cell] >= FORWARDED_MAX:
+        if self._in_flight[cell] >= FORWARDED_MAX:
             raise ProblemError(
                 "overloaded", f"Too many requests wait for the cell {cell}. Try again later."
             )
-        is_repeatable = request.method in SAFE_METHODS
-        if is_repeatable and request.body_exists:
+        is_safe_method = request.method in SAFE_METHODS
+        if is_safe_method and request.body_exists:
             await request.read()
         headers, reason = _headers(request, cell), "the cell has been removed"
-        self._open[cell] += 1
+        self._in_flight[cell] += 1
         self.forwarded[cell] += 1
         try:
             for url in self._urls(cell):
                 self._peers.note_request(url)
                 try:
-                    answer = await send_on(request, endpoint, url, headers, {})
+                    response = await forward_to(request, endpoint, url, headers, {})
                 except ClientDisconnectedError:
                     raise
                 except (aiohttp.ClientError, TimeoutError, OSError, HandedOverError) as error:
                     self._peers.failed(url)
-                    if not (is_repeatable or isinstance(error, (*NEVER_SENT, HandedOverError))):
+                    if not (is_safe_method or isinstance(error, (*NEVER_SENT, HandedOverError))):
                         raise outcome_unknown() from None
                     reason = "no node of that cell accepts the request"
                 else:
-                    self._peers.answered(cell, url, answer.status, answer.headers)
-                    return answer
+                    self._peers.note_response(cell, url, response.status, response.headers)
+                    return response
         finally:
-            self._open[cell] -= 1
+            self._in_flight[cell] -= 1
         raise unreachable(cell, reason)
 
     async def _relay(
@@ -165,9 +170,9 @@ class Router:
             principal.tenant or principal.is_pinned or principal.role == "worker"
         ):
             # A signed response would name this cell's leader, and the worker would return to it.
-            signed = {INDEX_HEADER: str(self._services.raft.applied_index)}
+            index_header = {INDEX_HEADER: str(self._services.raft.applied_index)}
             text = f"This worker must connect to the cell {cell}."
-            raise ProblemError("not_leader", text, leader=None, headers=signed)
+            raise ProblemError("not_leader", text, leader=None, headers=index_header)
         headers = _headers(request, cell)
         headers[RELAY_HEADER] = "1"
         for url in self._urls(cell):
@@ -184,7 +189,7 @@ class Router:
         if cell == tables.own_cell(raft.state):
             return [raft.own_url]
         row = tables.cells(raft.state).find(cell)
-        return self._peers.in_turn(cell, () if row is None else row.urls)
+        return self._peers.ranked_urls(cell, () if row is None else row.urls)
 
 
 def _headers(request: web.Request, cell: str) -> CIMultiDict[str]:
@@ -207,16 +212,16 @@ def _headers(request: web.Request, cell: str) -> CIMultiDict[str]:
 # If no cell remains, the request would span cells and is refused.
 
 # These routes read or change the directory.
-OF_HOME = ("/v1/keys", "/v1/sign-on", "/v1/access/", "/v1/placements")
-CELL = "/v1/cells/{name}"
-SPLIT = "/v1/cells/{name}/split"
-TENANT = "/v1/tenants/{name}"
+HOME_ROUTES = ("/v1/keys", "/v1/sign-on", "/v1/access/", "/v1/placements")
+CELL_ROUTE = "/v1/cells/{name}"
+SPLIT_ROUTE = "/v1/cells/{name}/split"
+TENANT_ROUTE = "/v1/tenants/{name}"
 # These routes are about the cluster that receives the request.
-OF_CLUSTER = ("/v1/cluster", "/v1/debug", "/metrics", "/v1/cells")
+CLUSTER_ROUTES = ("/v1/cluster", "/v1/debug", "/metrics", "/v1/cells")
 # Clients and workers find their nodes through these routes.
-DISCOVERY = ("/v1/cluster", "/v1/cluster/members")
+DISCOVERY_ROUTES = ("/v1/cluster", "/v1/cluster/members")
 # The names in these paths never have a tenant's prefix.
-UNPREFIXED = ("/v1/tasks/", "/v1/calendars/")
+UNPREFIXED_ROUTES = ("/v1/tasks/", "/v1/calendars/")
 ID_PARAMETERS = ("job_id", "workflow_id", "question_id", "undo_id", "incident_id", "worker_id")
 # The bodies of these routes define jobs, and a job without a queue goes to the default queue.
 DEFINES_JOBS = (
@@ -266,7 +271,7 @@ _json: msgspec.json.Decoder[Any] = msgspec.json.Decoder(Part)
 _msgpack: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Part)
 
 
-class Choice:
+class CellChoice:
     """Narrows down which cells can serve one request, from the names and ids in it. It remembers
     the reason for the error that a request spanning cells gets.
     """
@@ -278,44 +283,44 @@ class Choice:
         self.cells: list[str] = []  # Empty as long as nothing restricts the choice.
         self._reason = ""
 
-    def allow(self, cells: list[str], subject: str) -> None:
+    def restrict_to(self, cells: list[str], subject: str) -> None:
         """Keep only `cells`. Raises ProblemError if none is left."""
         reason = f"{subject} belongs to the cell {' or '.join(cells)}"
-        left = [cell for cell in self.cells if cell in cells] if self.cells else cells
-        if not left:
+        remaining = [cell for cell in self.cells if cell in cells] if self.cells else cells
+        if not remaining:
             raise ProblemError(
                 "spans_cells",
                 f"This request would span cells: {self._reason}, but {reason}. Nothing was "
                 "changed. Batches, dependencies, locks and workers stay within one cell, so send "
                 "a separate request for each cell.",
             )
-        if left != self.cells:
-            self.cells, self._reason = left, reason
+        if remaining != self.cells:
+            self.cells, self._reason = remaining, reason
 
     def name(self, kind: str, name: object) -> None:
         if isinstance(name, str) and name:
             cell = tables.owner_of(self._state, name) or self._default
             if cell is not None and self.cells != [cell]:
-                self.allow([cell], f"the {kind} {name!r:.130}")
+                self.restrict_to([cell], f"the {kind} {name!r:.130}")
 
     def id(self, text: object) -> None:
-        found = _ID.match(str(text)) if isinstance(text, str | int) else None
-        if found is None:
+        match = _ID.match(str(text)) if isinstance(text, str | int) else None
+        if match is None:
             return
-        number = int(found[1]) >> RANGE_BITS
+        number = int(match[1]) >> ID_RANGE_BITS
         if number not in self._by_number:
-            self._by_number[number] = self._holders(number)
+            self._by_number[number] = self._cells_holding_id(number)
         if cells := self._by_number[number]:
-            self.allow(cells, f"the id {found[1]}")
+            self.restrict_to(cells, f"the id {match[1]}")
 
-    def follow_id(self, text: str) -> None:
+    def narrow_by_path_id(self, text: str) -> None:
         """Narrow the choice to the cells that may hold an id from the URL path. Names without a
         tenant prefix then refer to the id's cell.
         """
         self.id(text)
         self._default = None
 
-    def _holders(self, number: int) -> list[str]:
+    def _cells_holding_id(self, number: int) -> list[str]:
         """Return the cells that may hold an id issued by the cell with this number: that cell and
         those split from it, without the removed ones.
         """
@@ -325,65 +330,71 @@ class Choice:
                 family[row.name] = bool(row.urls)
         return [name for name, is_active in family.items() if is_active]
 
-    def body(self, part: Part, *, defines_jobs: bool) -> None:
+    def narrow_by_body(self, part: Part, *, defines_jobs: bool) -> None:
         """Narrow the choice of cells by the names and ids in a decoded request body."""
-        last = None
-        for each in part if isinstance(part, list) else (part,):
-            if isinstance(each, Names) and each != last:  # The jobs of a batch are mostly alike.
-                self._names(each, defines_jobs=defines_jobs)
-                last = each
+        previous = None
+        for item in part if isinstance(part, list) else (part,):
+            if (
+                isinstance(item, Names) and item != previous
+            ):  # The jobs of a batch are mostly alike.
+                self._narrow_by_fields(item, defines_jobs=defines_jobs)
+                previous = item
 
-    def _names(self, names: Names, *, defines_jobs: bool) -> None:
+    def _narrow_by_fields(self, names: Names, *, defines_jobs: bool) -> None:
         is_job = (names.name or names.command) and not (names.steps or names.workflow)
         self.name("queue", names.queue or ("default" if defines_jobs and is_job else None))
-        for kind, some in (("queue", names.queues), ("lock", names.locks), ("key", names.keys)):
-            for name in _as_iterator(some):
+        for kind, values in (("queue", names.queues), ("lock", names.locks), ("key", names.keys)):
+            for name in _as_iterator(values):
                 self.name(kind, name)
-        for some in (names.job_id, names.job_ids, names.ids, names.depends_on):
-            for job_id in _as_iterator(some):
+        for values in (names.job_id, names.job_ids, names.ids, names.depends_on):
+            for job_id in _as_iterator(values):
                 self.id(job_id)
         for part in (
             *(names.job, names.jobs, names.like, names.steps, names.workflow, names.filter),
             *(names.changes, names.on_success, names.on_failure, names.undo),
         ):
             if part is not None:
-                self.body(part, defines_jobs=defines_jobs)
+                self.narrow_by_body(part, defines_jobs=defines_jobs)
 
 
-def _as_iterator(some: object) -> Iterator[object]:
-    return iter(some if isinstance(some, list | dict) else (some,))
+def _as_iterator(value: object) -> Iterator[object]:
+    return iter(value if isinstance(value, list | dict) else (value,))
 
 
 def changes_directory(endpoint: Endpoint) -> bool:
     """Return whether a request to this route may change what the other cells copy from `home`."""
     is_write = endpoint.method != "GET" or endpoint.path == "/v1/access/return"
-    is_deletion = endpoint.method == "DELETE" and endpoint.path == TENANT
+    is_deletion = endpoint.method == "DELETE" and endpoint.path == TENANT_ROUTE
     return is_deletion or (
-        is_write and (endpoint.path.startswith(OF_HOME) or endpoint.path == CELL)
+        is_write and (endpoint.path.startswith(HOME_ROUTES) or endpoint.path == CELL_ROUTE)
     )
 
 
 def is_about_cluster(endpoint: Endpoint) -> bool:
     """Return whether the route operates a cluster or serves a page, and touches nothing of a
     tenant."""
-    return endpoint.path.startswith(OF_CLUSTER) or endpoint.path == "/v1/access" or (
+    return endpoint.path.startswith(CLUSTER_ROUTES) or endpoint.path == "/v1/access" or (
         endpoint.local and endpoint.need.is_open
     )  # fmt: skip
 
 
 async def targets_of(
-    state: State, request: web.Request, served: EndpointHandler, principal: Principal
+    state: State, request: web.Request, endpoint_handler: EndpointHandler, principal: Principal
 ) -> list[str]:
     """Return the cells that may answer a request, in the order in which to try them. Raises
     ProblemError if the request would span cells."""
-    endpoint, own, default = served.endpoint, tables.own_cell(state), principal.cell or HOME
+    endpoint, own_cell, default = (
+        endpoint_handler.endpoint,
+        tables.own_cell(state),
+        principal.cell or HOME,
+    )
     path = endpoint.path
     if (endpoint.local and endpoint.need.is_open) or path in ("/v1/access", "/v1/cells"):
-        return [own]
-    if path.startswith(OF_HOME) or (path == CELL and endpoint.method != "GET"):
+        return [own_cell]
+    if path.startswith(HOME_ROUTES) or (path == CELL_ROUTE and endpoint.method != "GET"):
         return [HOME]
     if endpoint.need.is_open:
-        return _of_open_route(state, request)
+        return _open_route_targets(state, request)
     if principal.tenant:
         cell = tables.cell_of(state, principal.tenant)
         if default != cell and (default, path) != (HOME, "/v1/audit"):
@@ -393,43 +404,52 @@ async def targets_of(
                 "and any `@` at the end of the key.",
             )
         return [default]
-    if path == SPLIT:
+    if path == SPLIT_ROUTE:
         source = tables.cells(state).find(request.match_info["name"])
-        return [source.name if source is not None and source.urls else own]
-    if path.startswith(OF_CLUSTER):
-        is_program = path in DISCOVERY and principal.role in ("worker", "submitter")
-        return [default if (principal.is_pinned or is_program) and path != CELL else own]
-    choice = Choice(state, default)
+        return [source.name if source is not None and source.urls else own_cell]
+    if path.startswith(CLUSTER_ROUTES):
+        is_discovery = path in DISCOVERY_ROUTES and principal.role in ("worker", "submitter")
+        return [
+            default if (principal.is_pinned or is_discovery) and path != CELL_ROUTE else own_cell
+        ]
+    choice = CellChoice(state, default)
     if principal.is_pinned:
-        choice.allow([default], "what you address with `--cell` or `@`")
-    _apply_url(state, choice, request, endpoint)
+        choice.restrict_to([default], "what you address with `--cell` or `@`")
+    _narrow_by_url(state, choice, request, endpoint)
     if endpoint.method != "GET" and request.body_exists and path.startswith(NAMES_IN_BODY):
-        served.require_body_size(request.content_length or 0)
+        endpoint_handler.require_body_size(request.content_length or 0)
         part = _decode(await request.read(), request.headers.get("Content-Type"))
         if path == "/v1/schedules" and isinstance(part, Names):
             choice.name("schedule", part.id)
-        choice.body(part, defines_jobs=path in DEFINES_JOBS and not endpoint.changes)
+        choice.narrow_by_body(
+            part, defines_jobs=path in DEFINES_JOBS and not endpoint.is_partial_update
+        )
     return choice.cells or [default]
 
 
-def _of_open_route(state: State, request: web.Request) -> list[str]:
+def _open_route_targets(state: State, request: web.Request) -> list[str]:
     """Return the cells that may serve a route that needs no API key. Webhooks, check-ins and answer
     links carry their own credential, so only the URL counts."""
-    choice = Choice(state, HOME)
+    choice = CellChoice(state, HOME)
     choice.id(request.match_info.get("link"))
     owner = tables.owner_of(state, request.match_info.get("name", ""))
     return choice.cells or ([owner] if owner else [*dict.fromkeys((tables.own_cell(state), HOME))])
 
 
-def _apply_url(state: State, choice: Choice, request: web.Request, endpoint: Endpoint) -> None:
-    given, path = request.match_info, endpoint.path
-    if ids := [given[name] for name in ID_PARAMETERS if name in given]:
-        choice.follow_id(ids[0])
-    elif path.startswith(TENANT):
-        if (tenant := given["name"]) != NO_TENANT:
-            choice.allow([tables.cell_of(state, tenant)], f"the tenant {tenant:.40}")
-    elif not path.startswith(UNPREFIXED):
-        choice.name("name", given.get("name") or given.get("key") or given.get("schedule_id"))
+def _narrow_by_url(
+    state: State, choice: CellChoice, request: web.Request, endpoint: Endpoint
+) -> None:
+    path_params, path = request.match_info, endpoint.path
+    if ids := [path_params[name] for name in ID_PARAMETERS if name in path_params]:
+        choice.narrow_by_path_id(ids[0])
+    elif path.startswith(TENANT_ROUTE):
+        if (tenant := path_params["name"]) != NO_TENANT:
+            choice.restrict_to([tables.cell_of(state, tenant)], f"the tenant {tenant:.40}")
+    elif not path.startswith(UNPREFIXED_ROUTES):
+        choice.name(
+            "name",
+            path_params.get("name") or path_params.get("key") or path_params.get("schedule_id"),
+        )
     choice.name("queue", request.query.get("queue"))
     choice.name("schedule", request.query.get("schedule_id") or request.query.get("schedule"))
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.api_keys import require_on
+from cluster.api.access.api_keys import require_access_control
 from cluster.api.access.principals import Keyring, credential_in, prefix_of
 from cluster.api.access.role_permissions import ADMIN, NODE, READ, Need
 from cluster.api.access.tenant_name_prefixes import require_tenant
@@ -25,7 +25,7 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.nodes.health import warnings_of
-from cluster.api.pagination import in_slices
+from cluster.api.pagination import collect_in_slices
 from cluster.cells.directory_replication import SyncRequest
 from cluster.cells.node_integration import MSGPACK, CellRuntime
 from cluster.cells.peer_cell_client import Peers, own_urls
@@ -55,7 +55,11 @@ routes = Routes("cells", {"name": CellName})
 
 JOIN_SECONDS = 5.0
 JOIN_POLL_SECONDS = 0.02
-BETWEEN_CELLS: dict[str, Any] = {"decodes": False, "gives": MSGPACK, "problems": ("conflict",)}
+BETWEEN_CELLS: dict[str, Any] = {
+    "decodes": False,
+    "response_media_type": MSGPACK,
+    "problems": ("conflict",),
+}
 
 
 class JoinRequest(Struct):
@@ -79,7 +83,7 @@ def _runtime(services: Services) -> CellRuntime | None:
     return services.cells if isinstance(services.cells, CellRuntime) else None
 
 
-def _active(services: Services) -> list[Cell]:
+def _active_cells(services: Services) -> list[Cell]:
     raft = services.raft
     return tables.cells(raft.state).active() or [Cell(HOME, 0, own_urls(raft))]
 
@@ -87,10 +91,10 @@ def _active(services: Services) -> list[Cell]:
 def _tenants_by_cell(services: Services) -> dict[str, list[str]]:
     state = services.raft.state
     placed = {row.tenant for row in tables.placements(state).rows() if row.cell != HOME}
-    found: dict[str, list[str]] = {}
+    by_cell: dict[str, list[str]] = {}
     for tenant in sorted(placed.union(views.keys(state).tenants)):
-        found.setdefault(tables.cell_of(state, tenant), []).append(tenant)
-    return found
+        by_cell.setdefault(tables.cell_of(state, tenant), []).append(tenant)
+    return by_cell
 
 
 def _own_view(services: Services) -> CellView:
@@ -126,8 +130,8 @@ async def _view_of(services: Services, cell: Cell) -> CellView:
 @routes.add("GET", "/v1/cells", "List the cells with their load", need=READ)
 async def list_cells(call: Call[None, ClusterQuery]) -> Items[CellView]:
     """A cluster that was never given further cells is the only cell, `home`."""
-    asked = (_view_of(call.services, cell) for cell in _active(call.services))
-    return Items[CellView](await asyncio.gather(*asked))
+    view_requests = (_view_of(call.services, cell) for cell in _active_cells(call.services))
+    return Items[CellView](await asyncio.gather(*view_requests))
 
 
 @routes.add(
@@ -141,7 +145,7 @@ async def get_cell(call: Call[None, Query]) -> CellView:
     services, name = call.services, call.path("name")
     if name == tables.own_cell(services.raft.state):
         return _own_view(services)
-    cell = next((row for row in _active(services) if row.name == name), None)
+    cell = next((row for row in _active_cells(services) if row.name == name), None)
     # A node asks a cell only about that cell. If it got here, the address is outdated.
     if cell is None or credential_in(call.request.headers) == Keyring.of(services).node_token():
         raise refusal(Rejected.UNKNOWN, about=PutCell(name, ()))
@@ -159,23 +163,23 @@ async def put_cell(call: Call[CellRequest, Query]) -> CellView:
     """The cluster must have the same `cluster_secret`, and must never have had a job. Its API keys
     are replaced with those of `home`. If the request fails midway, repeat it."""
     services, name, raft = call.services, call.path("name"), call.services.raft
-    require_on(services)
+    require_access_control(services)
     require_level(raft.feature_level, LEVEL_12, "cells need")
     if name in (HOME, "all"):
         raise ProblemError("conflict", f"The cell name {name} is reserved. Choose another.")
     scheme = raft.own_url.partition("://")[0]
     if any(not url.startswith(f"{scheme}://") for url in call.body.nodes):
         raise validation_error("/nodes", f"All cells must use {scheme}, like the home cell.")
-    opening = views.access_activation(raft.state)
-    assert opening is not None
+    activation = views.access_activation(raft.state)
+    assert activation is not None
     invitation = JoinRequest(
-        Cell(name, 0), opening.node_secret, _proof(services, opening.node_secret)
+        Cell(name, 0), activation.node_secret, _proof(services, activation.node_secret)
     )
-    found = await _invite(call, invitation)
-    _require_free(services, name, found)
+    join_answer = await _invite(call, invitation)
+    _require_no_conflict(services, name, join_answer)
     table = tables.cells(raft.state)
-    for cell, urls in ((HOME, own_urls(raft)), (name, found.urls)):
-        row, is_new = table.find(cell), cell != HOME and not found.number
+    for cell, urls in ((HOME, own_urls(raft)), (name, join_answer.urls)):
+        row, is_new = table.find(cell), cell != HOME and not join_answer.number
         if row is None or row.urls != urls or is_new:
             await propose(services, PutCell(cell, urls, is_new))
     added = table.find(name)
@@ -224,15 +228,17 @@ async def _invite(call: Call[CellRequest, Query], invitation: JoinRequest) -> Jo
     )
 
 
-def _require_free(services: Services, name: str, found: JoinAnswer) -> None:
+def _require_no_conflict(services: Services, name: str, join_answer: JoinAnswer) -> None:
     """Raise ProblemError if the cluster that was found would take the place of another cell."""
     for row in tables.cells(services.raft.state).rows():
-        shares_urls = not set(row.urls).isdisjoint(found.urls)
+        shares_urls = not set(row.urls).isdisjoint(join_answer.urls)
         if row.name != name and shares_urls:
             raise ProblemError("conflict", f"The cell {row.name} already has these addresses.")
         # An unused cluster at the cell's own addresses replaces a cell that has lost its data.
-        is_other = row.number != found.number if found.number else row.urls and not shares_urls
-        if row.name == name and is_other:
+        is_other_cluster = (
+            row.number != join_answer.number if join_answer.number else row.urls and not shares_urls
+        )
+        if row.name == name and is_other_cluster:
             raise ProblemError(
                 "conflict", f"Another cluster is already the cell {name}. Choose another name."
             )
@@ -247,7 +253,7 @@ def _require_free(services: Services, name: str, found: JoinAnswer) -> None:
 )
 async def delete_cell(call: Call[None, Query]) -> None:
     """The cell's nodes keep running, and hold a copy of the directory, until you stop them."""
-    require_on(call.services)
+    require_access_control(call.services)
     await propose(call.services, PutCell(call.path("name"), ()))
 
 
@@ -268,7 +274,7 @@ async def confirm_cell(call: Call[Empty, Query]) -> CellView:
     return _own_view(call.services)
 
 
-def _decoded(call: Call[None, Query], kind: Any) -> Any:
+def _decode_body(call: Call[None, Query], kind: Any) -> Any:
     try:
         return msgspec.msgpack.decode(call.raw, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -278,38 +284,38 @@ def _decoded(call: Call[None, Query], kind: Any) -> Any:
         ) from None
 
 
-def _packed(answer: Struct) -> web.Response:
+def _msgpack_response(answer: Struct) -> web.Response:
     return web.Response(body=msgspec.msgpack.encode(answer), content_type=MSGPACK)
 
 
 @routes.add("POST", "/v1/cells/join", "Become a cell (called by home)", need=ADMIN, **BETWEEN_CELLS)
 async def join_cells(call: Call[None, Query]) -> web.Response:
     services, raft = call.services, call.services.raft
-    request: JoinRequest = _decoded(call, JoinRequest)
+    request: JoinRequest = _decode_body(call, JoinRequest)
     require_level(raft.feature_level, LEVEL_12, "a new cell needs")
-    own, opening = tables.identity(raft.state), views.access_activation(raft.state)
-    is_related = opening is not None and hmac.compare_digest(
-        opening.node_secret, request.node_secret
+    identity, activation = tables.identity(raft.state), views.access_activation(raft.state)
+    has_same_node_secret = activation is not None and hmac.compare_digest(
+        activation.node_secret, request.node_secret
     )
     if not hmac.compare_digest(request.proof, _proof(services, request.node_secret)):
         reason = "Its cluster_secret differs from that of the home cell. Give all cells the same."
-    elif is_related and tables.own_cell(raft.state) != request.cell.name:
+    elif has_same_node_secret and tables.own_cell(raft.state) != request.cell.name:
         reason = f"It is already the cell {tables.own_cell(raft.state)}."
-    elif not is_related and not tables.is_unused(raft.state):
+    elif not has_same_node_secret and not tables.is_unused(raft.state):
         reason = "It has had jobs, schedules, tenants or cells of its own. Start a new cluster."
     else:
         reason = ""
     if reason:
         raise ProblemError("conflict", f"This cluster cannot become that cell. {reason}")
-    if (home := request.home) is not None and own is None:
+    if (home := request.home) is not None and identity is None:
         await propose(services, JoinCells(request.cell, home, request.node_secret))
     elif home is not None:
         # A restored `home` may have lower versions, and the cell still has to learn its address.
-        known = tables.cells(raft.state).find(HOME)
-        if known is not None and known.urls != home.urls:
-            home = replace(home, version=max(home.version, known.version + 1))
+        stored_home = tables.cells(raft.state).find(HOME)
+        if stored_home is not None and stored_home.urls != home.urls:
+            home = replace(home, version=max(home.version, stored_home.version + 1))
         await propose(services, CopyDirectory((home, request.cell)))
-    return _packed(JoinAnswer(own_urls(raft), 0 if own is None else own.number))
+    return _msgpack_response(JoinAnswer(own_urls(raft), 0 if identity is None else identity.number))
 
 
 @routes.add(
@@ -318,7 +324,7 @@ async def join_cells(call: Call[None, Query]) -> web.Response:
 )  # fmt: skip
 async def sync_cell(call: Call[None, Query]) -> web.Response:
     services = call.services
-    request: SyncRequest = _decoded(call, SyncRequest)
+    request: SyncRequest = _decode_body(call, SyncRequest)
     if tables.own_cell(services.raft.state) != HOME or request.cell.name == HOME:
         raise ProblemError(
             "conflict",
@@ -329,14 +335,16 @@ async def sync_cell(call: Call[None, Query]) -> web.Response:
     runtime = _runtime(services)
     if runtime is None or runtime.publisher is None:
         raise ProblemError("not_ready", "This node is not the leader of the home cell. Try again.")
-    return _packed(await runtime.publisher.answer(request))
+    return _msgpack_response(await runtime.publisher.answer(request))
 
 
 @routes.add("GET", "/v1/placements", "List the tenants with their cells", need=READ)
 async def list_placements(call: Call[None, Query]) -> Items[TenantCellView]:
-    found = _tenants_by_cell(call.services).items()
-    answers = (TenantCellView(tenant, cell) for cell, tenants in found for tenant in tenants)
-    return Items[TenantCellView](await in_slices(call.services, answers))
+    by_cell = _tenants_by_cell(call.services).items()
+    placement_views = (
+        TenantCellView(tenant, cell) for cell, tenants in by_cell for tenant in tenants
+    )
+    return Items[TenantCellView](await collect_in_slices(call.services, placement_views))
 
 
 @routes.add(
@@ -350,13 +358,13 @@ async def place_tenant(call: Call[TenantCellRequest, Query]) -> TenantCellView:
     """The tenant must have no keys and no data yet. A tenant that is not placed lives in `home`."""
     services, tenant, cell = call.services, call.path("name"), call.body.cell
     require_tenant(tenant, "/name")
-    present = tables.cell_of(services.raft.state, tenant)
-    if present != cell:
-        if present != HOME or await _has_data(services, tenant):
+    current_cell = tables.cell_of(services.raft.state, tenant)
+    if current_cell != cell:
+        if current_cell != HOME or await _has_data(services, tenant):
             raise ProblemError(
                 "conflict",
-                f"The tenant {tenant} already lives in the cell {present}. Only a new tenant can "
-                "be placed, before it gets its first key. To start anew, delete the tenant.",
+                f"The tenant {tenant} already lives in the cell {current_cell}. Only a new tenant "
+                "can be placed, before it gets its first key. To start anew, delete the tenant.",
             )
         await propose(services, PlaceTenant(tenant, cell))
     return TenantCellView(tenant, cell)
@@ -365,12 +373,14 @@ async def place_tenant(call: Call[TenantCellRequest, Query]) -> TenantCellView:
 async def _has_data(services: Services, tenant: str) -> bool:
     """Return whether this cell has something under the tenant's prefix that a move would strand."""
     state, prefix = services.raft.state, prefix_of(tenant)
-    named = (each for each in state.tables.standalone.values() if isinstance(each, NamedRows))
+    named_tables = (
+        each for each in state.tables.standalone.values() if isinstance(each, NamedRows)
+    )
     if (
         tenant in access_views.tenants(state)
         or access_views.pending(state, tenant) + access_views.running(state, tenant)
         or views.schedules_named(state, prefix)
-        or any(table.page(prefix, "", 1) for table in named)
+        or any(table.page(prefix, "", 1) for table in named_tables)
         or any(row.name.startswith(prefix) for row in access_views.secrets(state).rows())
     ):
         return True

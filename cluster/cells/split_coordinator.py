@@ -37,7 +37,7 @@ from cluster.history import History
 from cluster.machine import cells as tables
 from cluster.machine import snapshot
 from cluster.machine.base.tenant_table_shares import prefix_owner
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.cells import HOME, CellName, PutCell, Urls
 from cluster.machine.command_results import DONE
 from cluster.machine.event_rules import Rule, Rules
@@ -52,7 +52,7 @@ log = logging.getLogger("quorate.cells")
 
 ROUND_SECONDS = 0.2
 CROSSING_SECONDS = 2.0  # The search for crossings reads every job, so it is repeated less often.
-CHANGE_MS = 5_000
+MEMBER_CHANGE_TIMEOUT_MS = 5_000
 BEHIND_ENTRIES_MAX = 256
 STRAGGLER_MS = 600_000  # After this long, a split ends without the nodes that have not founded.
 
@@ -110,49 +110,53 @@ async def reserve(services: Services, name: str, reservation: Reservation) -> No
         )
 
 
-async def crossings(services: Services, tenants: tuple[str, ...]) -> str:
+async def describe_crossings(services: Services, tenants: tuple[str, ...]) -> str:
     """Return a message that lists what still connects the moving tenants to the rest of the cell,
     and so blocks the split. Return "" if nothing does.
     """
     await services.raft.between_entries()
-    found = at_once(find_crossings(services.raft.state, tenants))
-    found += [each for each in _triggers(services, frozenset(tenants)) if each not in found]
-    found += _stranded_workers(services, frozenset(tenants))
-    if not found:
+    blockers = run_to_end(find_crossings(services.raft.state, tenants))
+    blockers += [
+        each for each in _crossing_triggers(services, frozenset(tenants)) if each not in blockers
+    ]
+    blockers += _stranded_workers(services, frozenset(tenants))
+    if not blockers:
         return ""
     return (
         "The tenants that move are still connected to the rest of the cell by: "
-        f"{', '.join(found[:10])}. Let these finish or remove them. Give each moving tenant "
+        f"{', '.join(blockers[:10])}. Let these finish or remove them. Give each moving tenant "
         "workers with its own key."
     )
 
 
-def _triggers(services: Services, moved: frozenset[str]) -> Iterator[str]:
+def _crossing_triggers(services: Services, moving_tenants: frozenset[str]) -> Iterator[str]:
     """Name the rules and webhooks without a tenant that the split would separate from the queues of
     their jobs or follow-up jobs. The state machine cannot check encrypted ones. Raises KeyMissing.
     """
-    own = services.raft.state.tables
-    rows: list[Rule | Hook] = [*own[Rules].rows(), *own[Hooks].rows()]
+    state_tables = services.raft.state.tables
+    rows: list[Rule | Hook] = [*state_tables[Rules].rows(), *state_tables[Hooks].rows()]
     for row in rows:
         job = b"" if row.tenant else services.data_keys.decrypt(row.job, "")
         # A job whose key was deleted stays encrypted, and can never start.
         names = [row.name, *queues_in(job)] if job.startswith(b"{") else []
-        if len({prefix_owner(name) in moved for name in names}) > 1:
+        if len({prefix_owner(name) in moving_tenants for name in names}) > 1:
             yield f"the {'rule' if isinstance(row, Rule) else 'webhook'} {row.name}"
 
 
-def _stranded_workers(services: Services, moved: frozenset[str]) -> list[str]:
+def _stranded_workers(services: Services, moving_tenants: frozenset[str]) -> list[str]:
     """Find the workers that serve moving tenants with a key that would not lead to the new cell."""
-    state, found = services.raft.state, []
+    state, stranded = services.raft.state, []
     for worker_id, session in services.registry.sessions.items():
         row = state.tables.workers.get(worker_id)
         if row is None or not row.spec.queues or session.key_id is None:
             continue
         key = state.tables.keys.find(session.key_id)
-        follows = key is not None and key.queues and moved >= {*map(prefix_owner, key.queues)}
-        if moved >= {*map(prefix_owner, row.spec.queues)} and not follows:
-            found.append(f"the key of the worker w{row.id} ({row.spec.name})")
-    return found
+        key_moves_too = (
+            key is not None and key.queues and moving_tenants >= {*map(prefix_owner, key.queues)}
+        )
+        if moving_tenants >= {*map(prefix_owner, row.spec.queues)} and not key_moves_too:
+            stranded.append(f"the key of the worker w{row.id} ({row.spec.name})")
+    return stranded
 
 
 class Splitter:
@@ -202,42 +206,44 @@ class Splitter:
         if row is None:
             return
         if row.stage == "copying":
-            if row.incarnation != state.first_own_id or ineligible_tenants(state, row.tenants):
+            if row.incarnation != state.first_id_after_restore or ineligible_tenants(
+                state, row.tenants
+            ):
                 log.warning(
                     "The split into %s is cancelled, because this cell was restored or a tenant "
                     "was deleted.", row.cell,
                 )  # fmt: skip
                 await propose(self._services, CancelSplit(row.cell))
             else:
-                await self._copy(row)
+                await self._advance_copy_stage(row)
             return
         if row.stage == "founding":
             await self._await_founding(row)
-        elif row.incarnation == state.first_own_id:
+        elif row.incarnation == state.first_id_after_restore:
             await self._reserve(row, ())
         for member in self._raft.consensus.members().members:
             if member.id in row.members and member.standing == "learner":
-                await self._raft.remove_member(member.id, CHANGE_MS)
+                await self._raft.remove_member(member.id, MEMBER_CHANGE_TIMEOUT_MS)
         # The removals must be committed before the log may be compacted, also if an earlier leader
         # began them. They are, once a later entry is.
         await propose(self._services, EndSplit(row.number))
 
-    async def _copy(self, row: Split) -> None:
+    async def _advance_copy_stage(self, row: Split) -> None:
         raft, regions = self._raft, regions_of(self._raft.consensus)
         if regions is not None and not regions.placement.has_recorded_guests:
             raise WaitError("The leader is recording that the new nodes are not a standby.")
         for member_id in row.members:
             if raft.consensus.members().find(member_id) is None:
-                await raft.add_member(member_id, CHANGE_MS, is_learner=True)
+                await raft.add_member(member_id, MEMBER_CHANGE_TIMEOUT_MS, is_learner=True)
         members = await self._ready_members(row)
         urls, cell = tuple(sorted(members.values())), tables.cells(raft.state).find(row.cell)
         if cell is None or (cell.parent, cell.urls) != (tables.own_cell(raft.state), urls):
             await self._reserve(row, urls)
             raise WaitError(f"The home cell is registering the cell {row.cell}.")
         self._require_standby_knows(cell)
-        if found := await crossings(self._services, row.tenants):
-            raise WaitError(found, CROSSING_SECONDS)
-        await self._cut(SplitOff(row.number, tuple(members)))
+        if blockers := await describe_crossings(self._services, row.tenants):
+            raise WaitError(blockers, CROSSING_SECONDS)
+        await self._propose_split_off(SplitOff(row.number, tuple(members)))
 
     def _require_standby_knows(self, cell: tables.Cell) -> None:
         """Raise WaitError until every standby has the new cell's registration. A failover may lose
@@ -248,7 +254,7 @@ class Splitter:
         if self._registered is None or self._registered[0] != cell:
             self._registered = cell, self._raft.commit_index
         voters = self._raft.consensus.members().voters
-        if behind := [m for m in regions.unaware_of(self._registered[1]) if m not in voters]:
+        if behind := [m for m in regions.members_lacking(self._registered[1]) if m not in voters]:
             raise WaitError(
                 f"The standby must learn of the cell {cell.name} before the tenants move. Waiting "
                 f"for {', '.join(behind)}. If a member is down, start it or remove it."
@@ -257,7 +263,7 @@ class Splitter:
     async def _ready_members(self, row: Split) -> dict[str, str]:
         """Return the API URL of each new node by the id of its data folder. Raises WaitError unless
         all are ready."""
-        raft, own = self._raft, own_report(self._services)
+        raft, leader_report = self._raft, own_report(self._services)
         if self._services.fetcher.activity not in ("complete", "unavailable"):
             raise WaitError("The leader is still fetching its own job history from other nodes.")
         peers, urls = {peer.id: peer for peer in raft.consensus.peers()}, {}
@@ -265,9 +271,9 @@ class Splitter:
             peer, member = peers.get(member_id), raft.consensus.members().find(member_id)
             if peer is None or member is None or not peer.connected or not member.folder:
                 refusal = peer.refusal if peer is not None and not peer.connected else ""
-                trouble = f"cannot join: {refusal}" if refusal else "is not connected"
+                problem = f"cannot join: {refusal}" if refusal else "is not connected"
                 raise WaitError(
-                    f"The node {member_id} {trouble}. Start it with an empty data folder, with "
+                    f"The node {member_id} {problem}. Start it with an empty data folder, with "
                     "--join, and with the nodes of this cell as --peers."
                 )
             if member.standing != "learner":
@@ -276,7 +282,7 @@ class Splitter:
                     "the new cell. Cancel the split."
                 )
             urls[member.folder], commit_index = api_url(peer.meta), raft.commit_index
-            report = await self._report(row, urls[member.folder])
+            report = await self._fetch_report(row, urls[member.folder])
             if report is None or report.id != member_id:
                 raise WaitError(f"The node {member_id} does not answer at {urls[member.folder]}.")
             if report.applied_index < commit_index - BEHIND_ENTRIES_MAX or peer.disk_full:
@@ -284,9 +290,9 @@ class Splitter:
                     f"The node {member_id} of the new cell is copying the state, or has a full "
                     "disk."
                 )
-            if report.history_lacks > own.history_lacks:
+            if report.history_lacks > leader_report.history_lacks:
                 raise WaitError(f"The node {member_id} of the new cell is copying the history.")
-            if report.missing_keys not in ("", own.missing_keys):
+            if report.missing_keys not in ("", leader_report.missing_keys):
                 raise WaitError(
                     f"The node {member_id} {report.missing_keys}. Add it to the node's "
                     "encryption_key_file, and restart the node."
@@ -309,7 +315,7 @@ class Splitter:
         if reply.status >= 300:
             raise WaitError(reply.problem[1])
 
-    async def _cut(self, command: SplitOff) -> None:
+    async def _propose_split_off(self, command: SplitOff) -> None:
         """Hand the tenants over to the new cell, by proposing `SplitOff` in a log entry of its own.
         If that succeeds, this task is cancelled.
         """
@@ -326,7 +332,7 @@ class Splitter:
         cell = tables.cells(self._raft.state).find(row.cell)
         if cell is None or not cell.urls:
             return
-        reports = await asyncio.gather(*(self._report(row, url) for url in cell.urls))
+        reports = await asyncio.gather(*(self._fetch_report(row, url) for url in cell.urls))
         founded = [each for each in reports if each is not None and each.cell == row.cell]
         learners = {*row.members} & {*self._raft.consensus.members().ids}
         missing = sorted(learners - {each.id for each in founded})
@@ -337,7 +343,7 @@ class Splitter:
                 "node of that cell yet. If a node is down, start it with its data folder."
             )
 
-    async def _report(self, row: Split, url: str) -> MemberReport | None:
+    async def _fetch_report(self, row: Split, url: str) -> MemberReport | None:
         with contextlib.suppress(ProblemError, msgspec.DecodeError):
             request = "GET", f"/v1/cells/{row.cell}/member"
             reply = await self._peers.call(row.cell, [url], request, key=self._token())

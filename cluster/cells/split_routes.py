@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.api_keys import require_on
+from cluster.api.access.api_keys import require_access_control
 from cluster.api.access.role_permissions import ADMIN, NODE, READ
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
@@ -14,7 +14,7 @@ from cluster.cells.peer_cell_client import own_urls
 from cluster.cells.split_coordinator import (
     MemberReport,
     Reservation,
-    crossings,
+    describe_crossings,
     own_report,
     reserve,
 )
@@ -33,7 +33,7 @@ routes = Routes("cells", {"name": CellName})
 NO_SPLIT = "This cell has not been split, and no split is in progress."
 
 
-def _require_own(services: Services, name: str) -> None:
+def _require_own_cell(services: Services, name: str) -> None:
     """Refuse the request unless `name` is this cell. The router has sent the request to the cell
     `name`, if there is one."""
     if name != tables.own_cell(services.raft.state):
@@ -50,9 +50,9 @@ def _view(services: Services) -> SplitView:
     row, runtime = _last_split(services), services.cells
     if row is None:
         raise ProblemError("unknown_name", NO_SPLIT)
-    own = tables.own_cell(services.raft.state)
+    own_cell = tables.own_cell(services.raft.state)
     waits_for = runtime.splitter.waits_for if isinstance(runtime, CellRuntime) else ""
-    return SplitView(own, row.cell, row.stage, row.tenants, row.members, waits_for or None)
+    return SplitView(own_cell, row.cell, row.stage, row.tenants, row.members, waits_for or None)
 
 
 @routes.add(
@@ -67,22 +67,25 @@ async def put_split(call: Call[SplitRequest, Query]) -> SplitView:
     """The cell's leader carries the split out, and `GET` shows how far it is. Before or after this
     request, start the new nodes with `--join`. A repeat of the request changes nothing."""
     services, request, raft = call.services, call.body, call.services.raft
-    _require_own(services, call.path("name"))
-    require_on(services)
+    _require_own_cell(services, call.path("name"))
+    require_access_control(services)
     require_level(raft.feature_level, LEVEL_12, "a split needs")
     tenants, members = tuple(sorted({*request.tenants})), tuple(sorted({*request.members}))
-    asked = request.into, tenants, members
-    last = _last_split(services)
-    if last is not None and (last.cell, last.tenants, last.members) == asked:
-        is_done = last.stage == "done" and _is_active(services, last.cell)
-        if is_done or last.stage in ("copying", "founding"):
+    requested_split = request.into, tenants, members
+    last_split = _last_split(services)
+    if (
+        last_split is not None
+        and (last_split.cell, last_split.tenants, last_split.members) == requested_split
+    ):
+        is_done = last_split.stage == "done" and _is_active(services, last_split.cell)
+        if is_done or last_split.stage in ("copying", "founding"):
             return _view(services)
-    command = BeginSplit(*asked)
+    command = BeginSplit(*requested_split)
     if splits(raft.state).current is not None:
         raise refusal(Rejected.CONFLICT, about=command)
     _require_possible(services, command)
-    if found := await crossings(services, tenants):
-        raise ProblemError("spans_cells", f"The cell was not split. {found}")
+    if blockers := await describe_crossings(services, tenants):
+        raise ProblemError("spans_cells", f"The cell was not split. {blockers}")
     if tables.cells(raft.state).find(HOME) is None:
         await propose(services, PutCell(HOME, own_urls(raft)))
     await propose(services, command)
@@ -103,10 +106,10 @@ def _require_possible(services: Services, command: BeginSplit) -> None:
         )
     if len(tables.cells(raft.state).active()) >= CELLS_MAX:
         raise refusal(Rejected.FULL, about=PutCell(command.cell, ()))
-    if others := ineligible_tenants(raft.state, command.tenants):
+    if ineligible := ineligible_tenants(raft.state, command.tenants):
         raise validation_error(
             "/tenants",
-            f"These tenants have no API key or live in another cell: {', '.join(others[:20])}.",
+            f"These tenants have no API key or live in another cell: {', '.join(ineligible[:20])}.",
         )
     for member in command.members:
         try:
@@ -129,7 +132,7 @@ def _require_possible(services: Services, command: BeginSplit) -> None:
     problems=("unknown_cell", "unknown_name"),
 )
 async def get_split(call: Call[None, Query]) -> SplitView:
-    _require_own(call.services, call.path("name"))
+    _require_own_cell(call.services, call.path("name"))
     return _view(call.services)
 
 
@@ -143,7 +146,7 @@ async def get_split(call: Call[None, Query]) -> SplitView:
 async def cancel_split(call: Call[None, Query]) -> None:
     """The new nodes are removed from the cell. Their data folders hold a copy of its data."""
     services = call.services
-    _require_own(services, call.path("name"))
+    _require_own_cell(services, call.path("name"))
     if (row := splits(services.raft.state).current) is None:
         raise ProblemError("unknown_name", "No split of this cell is in progress.")
     await propose(services, CancelSplit(row.cell))

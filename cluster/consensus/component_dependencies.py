@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from .counters import Counters
 from .log.journal import Journal
-from .members.current_configuration import Roster
+from .members.current_configuration import MemberTracker
 from .network.mesh import Network
 from .public_types import ConsensusConfig
 from .pysyncobj_adapter import Engine
@@ -15,7 +15,7 @@ from .safety_guards import Guards
 
 
 @dataclass(frozen=True)
-class Shared:
+class RaftDependencies:
     config: ConsensusConfig
     engine: Engine
     journal: Journal
@@ -23,18 +23,19 @@ class Shared:
     send_queue: SendQueue
     guards: Guards
     counters: Counters
-    roster: Roster
+    member_tracker: MemberTracker
 
 
 class RaftComponent:
-    """A base class for Raft components, which copies the fields of `Shared` to attributes."""
+    """A base class for Raft components, which copies the fields of `RaftDependencies` to
+    attributes."""
 
-    def __init__(self, shared: Shared) -> None:
-        self._config = shared.config
-        self._engine = shared.engine
-        self._journal = shared.journal
-        self._network = shared.network
-        self._send_queue = shared.send_queue
-        self._guards = shared.guards
-        self._counters = shared.counters
-        self._roster = shared.roster
+    def __init__(self, dependencies: RaftDependencies) -> None:
+        self._config = dependencies.config
+        self._engine = dependencies.engine
+        self._journal = dependencies.journal
+        self._network = dependencies.network
+        self._send_queue = dependencies.send_queue
+        self._guards = dependencies.guards
+        self._counters = dependencies.counters
+        self._member_tracker = dependencies.member_tracker

@@ -24,10 +24,10 @@ class Latencies:
 
     def percentile_ms(self, percent: float) -> float:
         """Return a percentile in milliseconds, or 0.0 if there are no samples."""
-        kept = sorted(self._ring[: min(self.count, SAMPLES)])
-        if not kept:
+        samples = sorted(self._ring[: min(self.count, SAMPLES)])
+        if not samples:
             return 0.0
-        return round(kept[min(len(kept) - 1, int(len(kept) * percent / 100))] * 1000, 3)
+        return round(samples[min(len(samples) - 1, int(len(samples) * percent / 100))] * 1000, 3)
 
 
 @dataclass
@@ -69,10 +69,10 @@ class Counters:
     commit: Latencies = field(default_factory=Latencies)
 
     def view(self) -> dict[str, object]:
-        plain = {
+        numbers = {
             name: value for name, value in vars(self).items() if isinstance(value, int | float)
         }
-        return plain | {
+        return numbers | {
             "dropped": dict(self.dropped),
             "errors": dict(self.errors),
             "fsync_p50_ms": self.fsync.percentile_ms(50),

@@ -14,7 +14,7 @@ from .raft_node import Consensus
 from .raft_protocol import Core
 
 # (term, vote, role, commit, applied, last index, log generation, durable generation)
-Mark = tuple[int, str | None, Role, int, int, int, int, int]
+StateKey = tuple[int, str | None, Role, int, int, int, int, int]
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Probe:
         core = consensus._core
         return None if core is None else Probe(core, core.journal)
 
-    def mark(self) -> Mark:
+    def state_key(self) -> StateKey:
         """Return a tuple that changes whenever any other value of this probe may have changed."""
         engine, journal = self.core.engine, self.journal
         return (
@@ -89,27 +89,27 @@ class Probe:
     @property
     def voters(self) -> tuple[str, ...]:
         """The voters in the newest configuration in this node's log."""
-        return self.core.roster.current.voters
+        return self.core.member_tracker.current.voters
 
     @property
     def members(self) -> tuple[str, ...]:
-        return self.core.roster.current.ids
+        return self.core.member_tracker.current.ids
 
     def folder_of(self, node_id: str) -> str | None:
         """Return a member's data folder id, "" if it is not bound yet, or None for a non-member."""
-        member = self.core.roster.current.find(node_id)
+        member = self.core.member_tracker.current.find(node_id)
         return None if member is None else member.folder
 
     @property
     def members_are_durable(self) -> bool:
         """True if the current configuration would survive a power loss now."""
-        return self.core.roster.index <= self.journal.durable_index
+        return self.core.member_tracker.index <= self.journal.durable_index
 
     # A leader ------------------------------------------------------------------------------
 
-    def acked(self, peer: str) -> int:
+    def match_index(self, peer: str) -> int:
         """Return the peer's match index, which may be ahead of the leader's own disk."""
-        return self.core.replicator.acked(peer)
+        return self.core.replicator.match_index(peer)
 
     @property
     def entries_sent(self) -> int:
@@ -122,10 +122,10 @@ class Probe:
         return self.core.election.last_contact_at
 
     @property
-    def promised_vote(self) -> tuple[str, int]:
+    def granted_pre_vote(self) -> tuple[str, int]:
         """The candidate and term of the last granted pre-vote. The reply may still await the
         disk."""
-        return self.core.election.promised
+        return self.core.election.granted_pre_vote
 
     @property
     def waiting(self) -> int:

@@ -146,7 +146,7 @@ class MembershipError(ConsensusError):
     def __init__(self, code: str, message: str, *, is_brief: bool = False) -> None:
         super().__init__(message)
         self.code = code
-        self.is_brief = is_brief  # The condition is transient, so a retry is worthwhile.
+        self.is_transient = is_brief  # The condition is transient, so a retry is worthwhile.
 
 
 class FatalError(ConsensusError):

@@ -17,7 +17,7 @@ from pysyncobj.transport import Transport
 
 from .log.journal import Journal
 from .log.recovery import Entry
-from .members.current_configuration import Roster
+from .members.current_configuration import MemberTracker
 from .public_types import ConsensusConfig, FatalError, Role
 from .pysyncobj_patches import now, uniform
 from .safety_guards import ALL_ON, Guards
@@ -124,7 +124,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         journal: Journal,
         hooks: Hooks,
         applied: int,
-        roster: Roster,
+        member_tracker: MemberTracker,
         guards: Guards = ALL_ON,
     ) -> None:
         self._hooks = hooks
@@ -138,7 +138,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self.is_leader = False
         super().__init__(
             Member(config.node_id),
-            [self._nodes[peer] for peer in roster.voters],
+            [self._nodes[peer] for peer in member_tracker.voters],
             conf=engine_settings(config, journal, guards),
             nodeClass=Member,
             transport=self._engine_transport,
@@ -146,7 +146,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._SyncObj__needLoadDumpFile = False
         self._SyncObj__raftLastApplied = applied
         self._SyncObj__raftCommitIndex = max(applied, journal.getRaftCommitIndex())
-        self.set_members(roster.voters, roster.learners)
+        self.set_members(member_tracker.voters, member_tracker.learners)
 
     # Typed state ---------------------------------------------------------------------------
 
@@ -197,13 +197,13 @@ class Engine(SyncObj):  # type: ignore[misc]
         (A7)."""
         self._SyncObj__otherNodes = {self._nodes[peer] for peer in voters}
         self._SyncObj__readonlyNodes = {self._nodes[peer] for peer in learners}
-        present = {self._nodes[peer] for peer in (*voters, *learners)}
+        current_nodes = {self._nodes[peer] for peer in (*voters, *learners)}
         indexes = (self._SyncObj__raftNextIndex, self._SyncObj__raftMatchIndex)
-        for known in (*indexes, self._SyncObj__lastResponseTime):
-            for node in [node for node in known if node not in present]:
-                del known[node]
+        for table in (*indexes, self._SyncObj__lastResponseTime):
+            for node in [node for node in table if node not in current_nodes]:
+                del table[node]
         if self.is_leader:
-            for node in present:
+            for node in current_nodes:
                 indexes[0].setdefault(node, self._journal.last_index + 1)
                 indexes[1].setdefault(node, 0)
                 self._SyncObj__lastResponseTime.setdefault(node, now())
@@ -219,13 +219,15 @@ class Engine(SyncObj):  # type: ignore[misc]
 
         Return False without changes if the leader or term is new, or a transfer is in progress.
         """
-        known = self._SyncObj__raftLeader == self._nodes[peer] and self._SyncObj__raftState == 0
-        if not known or term != self.term or self._SyncObj__transferInProgress:
+        is_known_leader = (
+            self._SyncObj__raftLeader == self._nodes[peer] and self._SyncObj__raftState == 0
+        )
+        if not is_known_leader or term != self.term or self._SyncObj__transferInProgress:
             return False
         self.rearm()
         journal = self._journal
-        for command, index, at in entries:
-            journal.add(command, index, at)
+        for command, index, entry_term in entries:
+            journal.add(command, index, entry_term)
         self.commit(max(self.commit_index, min(commit, journal.last_index)))
         return True
 
@@ -306,7 +308,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Do nothing. `Core` appends proposals before the tick, so that they are sent earlier."""
 
     def _SyncObj__sendNextNodeIdx(self, *arguments: object, **named: object) -> None:
-        """Do nothing. `Acceptor` replies to appends after the disk write, with term and
+        """Do nothing. `AppendHandler` replies to appends after the disk write, with term and
         sequence."""
 
     def _SyncObj__tryLogCompaction(self) -> None:

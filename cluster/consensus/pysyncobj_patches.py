@@ -30,11 +30,11 @@ SHA256 = {
 def check_sources(folder: Path, expected: dict[str, str]) -> None:
     """Raises ImportError naming the first file whose content is not the expected one."""
     for name, digest in expected.items():
-        found = hashlib.sha256((folder / name).read_bytes()).hexdigest()
-        if found != digest:
+        actual = hashlib.sha256((folder / name).read_bytes()).hexdigest()
+        if actual != digest:
             raise ImportError(
                 f"{folder / name} is not the file of pysyncobj 0.3.17 that cluster.consensus was "
-                f"verified against (sha256 {found}); install exactly pysyncobj==0.3.17"
+                f"verified against (sha256 {actual}); install exactly pysyncobj==0.3.17"
             )
 
 
@@ -71,25 +71,25 @@ class RealTimeAndRandomness:
 _surroundings: TimeAndRandomness = RealTimeAndRandomness()
 
 
-def set_clock_and_randomness(surroundings: TimeAndRandomness) -> TimeAndRandomness:
+def set_clock_and_randomness(source: TimeAndRandomness) -> TimeAndRandomness:
     """Replace the clock and randomness for the whole process, and return the previous source."""
     global _surroundings
-    before, _surroundings = _surroundings, surroundings
-    library.monotonicTime = surroundings.monotonic
-    library.random = surroundings
-    return before
+    previous, _surroundings = _surroundings, source
+    library.monotonicTime = source.monotonic
+    library.random = source
+    return previous
 
 
 def install_hooks() -> None:
     """Makes the engine accept a journal object, own no poller and read our clock."""
 
-    def create_journal(given: Any) -> Any:
-        if not isinstance(given, library_journal.Journal):
+    def create_journal(journal: Any) -> Any:
+        if not isinstance(journal, library_journal.Journal):
             raise AssertionError(
                 "internal error: consensus never runs on a journal of the library pysyncobj, "
                 "only on Quorate's own journal"
             )
-        return given
+        return journal
 
     library.createJournal = create_journal
     library.createPoller = lambda kind: NullPoller()
@@ -103,8 +103,8 @@ install_hooks()
 def now() -> float:
     """Return the seconds on the engine's clock. The clock is looked up on each call, because tests
     and the simulation replace it."""
-    at: float = library.monotonicTime()
-    return at
+    seconds: float = library.monotonicTime()
+    return seconds
 
 
 def uniform(low: float, high: float) -> float:

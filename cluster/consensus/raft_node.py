@@ -17,14 +17,14 @@ from cluster.scratch_files import Scratch, ScratchError
 
 from .counters import Counters
 from .io_interfaces import Host, HostDisk, HostNetwork, RealHost
-from .log.compacted_log_archive import open_past
+from .log.compacted_log_archive import open_archive
 from .log.data_folder_lock_and_checks import DataFolder
 from .log.journal import Journal, LogSpiller, ReadAhead
 from .log.recovery import Recovered, read_journal, truncate_and_sync
 from .log.segments import Batch, SegmentFiles
-from .members.current_configuration import Roster
+from .members.current_configuration import MemberTracker
 from .members.data_folder_identity import Identity, cluster_id_of, cluster_key, new_identity
-from .members.member_list import NOBODY, MemberList, Standing
+from .members.member_list import NO_MEMBERS, MemberList, Standing
 from .members.refused_connection_messages import explanation
 from .members.run_membership_change import RETRY_S, change_members
 from .network.listener import split_address
@@ -54,7 +54,7 @@ from .snapshots.receive_and_install import (
     Installer,
     SnapshotReceiver,
     VerifiedSnapshot,
-    align,
+    align_journal,
     choose_snapshot,
     restore_in_background,
 )
@@ -62,13 +62,13 @@ from .snapshots.snapshotter import Snapshotter
 from .snapshots.store import SnapshotStore
 
 if TYPE_CHECKING:
-    from .regions.failover import FailedOver
+    from .regions.failover import FailoverResult
 
 # The longest idle sleep. A longer one could look like a stall (see `Core._note_stall`), and one
 # shorter than the heartbeat interval would wake an idle node needlessly.
-REST_SHARE = 1 / 4  # of the shortest election timeout
+IDLE_SLEEP_FRACTION = 1 / 4  # of the shortest election timeout
 # The event loop's watchdog observes this timer, and would take a longer sleep for a stall.
-REST_S_MAX = 0.2
+IDLE_SLEEP_S_MAX = 0.2
 
 ENTRY_BYTES_LIMIT = 16 << 20  # well below the frame limit and the engine's own splitting
 
@@ -88,26 +88,26 @@ class Ticker:
         self._host = host
         self._tick = tick
         self._timer: asyncio.TimerHandle | None = None
-        self._at = 0.0
+        self._due_at = 0.0
         # A hook for measuring event loop lag.
         self.on_due: Callable[[float], None] = lambda due_at: None
 
     def plan(self, core: Core) -> None:
         """Schedule the next tick. Call this after every run, because deadlines may have changed."""
-        at, often_s = now(), self._host.timer_s
-        if self._timer is not None and self._at - at <= often_s:
+        now_s, min_interval_s = now(), self._host.timer_s
+        if self._timer is not None and self._due_at - now_s <= min_interval_s:
             return
-        delay_s = max(rest_s(core, at), often_s)
+        delay_s = max(idle_sleep_s(core, now_s), min_interval_s)
         if self._timer is not None:
-            if at + delay_s >= self._at:
+            if now_s + delay_s >= self._due_at:
                 return
             self._timer.cancel()
-        self._at = at + delay_s
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._due)
+        self._due_at = now_s + delay_s
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._fire)
 
-    def _due(self) -> None:
+    def _fire(self) -> None:
         self._timer = None
-        self.on_due(self._at)
+        self.on_due(self._due_at)
         self._tick()
 
     def stop(self) -> None:
@@ -115,14 +115,14 @@ class Ticker:
             self._timer.cancel()
 
 
-def rest_s(core: Core, at: float) -> float:
+def idle_sleep_s(core: Core, now_s: float) -> float:
     """Return how long the node may sleep if no message arrives, or 0 while work is in progress."""
     engine = core.engine
     if engine.leader() is None or _has_work(core):
         return 0.0
-    longest_s = core.config.election_min_ms / 1000 * REST_SHARE
+    longest_s = core.config.election_min_ms / 1000 * IDLE_SLEEP_FRACTION
     due = engine.heartbeat_due_at() if engine.role() is Role.LEADER else engine.deadline
-    return min(due - at, longest_s, REST_S_MAX)
+    return min(due - now_s, longest_s, IDLE_SLEEP_S_MAX)
 
 
 def _has_work(core: Core) -> bool:
@@ -138,8 +138,8 @@ def _has_work(core: Core) -> bool:
 
 # Collects the status of a running `Core` as plain values, for the status API and metrics.
 def core_status(core: Core) -> dict[str, object]:
-    engine, journal, members = core.engine, core.journal, core.roster.current
-    own = members.find(core.config.node_id)
+    engine, journal, members = core.engine, core.journal, core.member_tracker.current
+    own_member = members.find(core.config.node_id)
     return {
         "node_id": core.config.node_id,
         "term": engine.term,
@@ -149,10 +149,10 @@ def core_status(core: Core) -> dict[str, object]:
         "durable_index": journal.durable_index,
         "first_index": journal.first_index,
         "log_bytes": journal.log_bytes,
-        "disk_silent_seconds": round(core.disk_watch.silent_s(), 3),
+        "disk_silent_seconds": round(core.disk_watch.pending_write_s(), 3),
         "proposals_waiting": len(core.proposals),
         "members_epoch": members.epoch,
-        "standing": own.standing if own is not None else "none",
+        "standing": own_member.standing if own_member is not None else "none",
         "voters": len(members.voters),
         **core.counters.view(),
     }
@@ -205,7 +205,7 @@ class Consensus:
         self._spiller = LogSpiller(scratch, machine)
         self._is_scheduled = False
         self._stopped = False
-        self._jobs: set[asyncio.Future[None]] = set()
+        self._background_tasks: set[asyncio.Future[None]] = set()
 
     # Lifecycle -----------------------------------------------------------------------------
 
@@ -252,15 +252,17 @@ class Consensus:
             # The state is not loaded yet, but a large snapshot implies a long journal.
             is_long = any(store.size(e) > config.snapshot_journal_bytes for e in store.all())
             spill = self._spiller.spill_recovered if is_long else None
-            found = read_journal(storage, folder.journal, cluster_id, guards, spill)
-            snapshot = choose_snapshot(store, found, guards)
-            folder.check_content(found, snapshot)
-            return found, snapshot
+            recovered = read_journal(storage, folder.journal, cluster_id, guards, spill)
+            snapshot = choose_snapshot(store, recovered, guards)
+            folder.check_content(recovered, snapshot)
+            return recovered, snapshot
 
-        found, snapshot = await self._host.offload(read)
+        recovered, snapshot = await self._host.offload(read)
         folder.prepare()
         store.remove_unfinished()
-        await self._host.offload(lambda: truncate_and_sync(storage, folder.journal, found, guards))
+        await self._host.offload(
+            lambda: truncate_and_sync(storage, folder.journal, recovered, guards)
+        )
         if snapshot is not None:
             try:
                 await restore_in_background(self._machine, store, snapshot, self._host.offload)
@@ -269,23 +271,27 @@ class Consensus:
                     f"{error}; if another release wrote this snapshot, use the release that "
                     "wrote it"
                 ) from error
-        applied = snapshot.index if snapshot is not None else 1
+        applied_index = snapshot.index if snapshot is not None else 1
         members = store.members(snapshot) if snapshot is not None else identity.first
-        journal = self._journal = Journal(found, applied, guards)
+        journal = self._journal = Journal(recovered, applied_index, guards)
         files = SegmentFiles(
-            storage, folder.journal, cluster_id, found, config.segment_bytes,
+            storage, folder.journal, cluster_id, recovered, config.segment_bytes,
             fsync=config.fsync and guards.on("b1_fsync"),
         )  # fmt: skip
-        files.committed = journal.durable_commit_index
-        files.past = store.past = open_past(config)
-        await self._host.offload(lambda: folder.sign(identity, files, journal.segment_preamble()))
+        files.get_commit_index = journal.durable_commit_index
+        files.archive = store.archive = open_archive(config)
+        await self._host.offload(
+            lambda: folder.initialize(identity, files, journal.segment_preamble())
+        )
         self._disk = self._host.open_disk(files, self._on_durable, self._fail)
         journal.attach(self._disk)
         journal.read_ahead = ReadAhead(self._read_in_thread)
         if guards.on("b3_align"):
-            align(journal, snapshot)
-        keep = journal.trailing_index(applied, config.trailing_entries, config.trailing_bytes)
-        journal.trim(keep)
+            align_journal(journal, snapshot)
+        keep_from = journal.trailing_index(
+            applied_index, config.trailing_entries, config.trailing_bytes
+        )
+        journal.trim(keep_from)
         core = self._core = Core(
             config=config,
             machine=self._machine,
@@ -294,39 +300,41 @@ class Consensus:
             counters=self._counters,
             wake=self.wake,
             on_role=self._notify_role,
-            applied=applied,
+            applied=applied_index,
             members=members,
             later=call_after_delay,
         )
-        core.on_diverged = folder.part
+        core.on_diverged = folder.mark_diverged
         core.regions.fencing.mark_folder = folder.fence
         core.regions.placement.meta_of = self._mesh.meta
         if isinstance(self._machine, KnowsRegions):
-            core.regions.set_layout_validator(self._machine)
+            core.regions.attach_machine(self._machine)
         self._mesh.reason_to_refuse, self._mesh.note, self._mesh.arrived = (
             core.reason_to_refuse,
             core.note,
             self._on_network_event,
         )
-        self._note_members(core.roster)
+        self._warn_if_peers_differ(core.member_tracker)
         self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, guards)
-        installer = Installer(core.acceptor, self._machine, self._receiver, store, core.roster)
+        installer = Installer(
+            core.append_handler, self._machine, self._receiver, store, core.member_tracker
+        )
         core.enable_snapshots(store, installer)
         self._snapshotter = Snapshotter(core, self._machine, store, self._disk, self._host)
-        installer.on_installed = self._snapshotter.remember
-        installer.run_in_background = lambda job: self._keep(
+        installer.on_installed = self._snapshotter.record_newest
+        installer.run_in_background = lambda job: self._track_task(
             asyncio.ensure_future(self._host.offload(job))
         )
-        core.replicator.on_suspect = self._snapshotter.suspect
+        core.replicator.on_suspect_snapshot = self._snapshotter.verify_rejected
         if snapshot is not None:
-            self._snapshotter.remember(snapshot)
+            self._snapshotter.record_newest(snapshot)
 
     async def stop(self) -> None:
         """Fail pending proposals, flush the journal and close everything. This is idempotent."""
-        core, self._stopped = self._running, True
+        core, self._stopped = self._running_core, True
         if core is None:
             if self._folder is not None:
-                await self._folder.closed()
+                await self._folder.wait_closed()
             return
         self._end_proposals("this node is stopping")
         if self._snapshotter is not None:
@@ -336,12 +344,12 @@ class Consensus:
         if self._journal is not None and self._disk is not None:
             self._journal.start_flush()
             await self._host.offload(self._disk.close)
-        await asyncio.gather(*self._jobs, return_exceptions=True)
+        await asyncio.gather(*self._background_tasks, return_exceptions=True)
         self._release()
 
     def abort(self) -> None:
         """Drops everything at once without flushing, as a crash would."""
-        core, self._stopped = self._running, True
+        core, self._stopped = self._running_core, True
         if core is None:
             return
         self._end_proposals("this node was aborted")
@@ -357,18 +365,18 @@ class Consensus:
         self._core.replicator.end()
         self._core.end_all(reason)
 
-    def _release(self, ended: Future[None] | None = None) -> None:
+    def _release(self, disk_closed: Future[None] | None = None) -> None:
         if self._receiver is not None:
             self._receiver.abandon()
         self._ticker.stop()
         if self._folder is not None:
-            self._folder.close(ended)
+            self._folder.close(disk_closed)
 
     # Public state --------------------------------------------------------------------------
 
     @property
     def role(self) -> Role:
-        core = self._running
+        core = self._running_core
         return core.engine.role() if core is not None else Role.FOLLOWER
 
     @property
@@ -377,7 +385,7 @@ class Consensus:
 
     @property
     def leader_id(self) -> str | None:
-        core = self._running
+        core = self._running_core
         return core.engine.leader() if core is not None else None
 
     @property
@@ -393,8 +401,12 @@ class Consensus:
     def is_leader_ready(self) -> bool:
         """True if this node is the leader and accepts proposals: it has applied an entry of its own
         term, so its state is current, and the cluster's incarnation id is committed."""
-        core = self._running
-        return core is not None and core.is_leader_ready() and not core.membership.is_naming
+        core = self._running_core
+        return (
+            core is not None
+            and core.is_leader_ready()
+            and not core.membership.is_incarnation_pending
+        )
 
     def peers(self) -> list[PeerStatus]:
         if self._core is None or self._mesh is None:
@@ -406,18 +418,18 @@ class Consensus:
                 peer,
                 mesh.epoch(peer) > 0,
                 mesh.meta(peer),
-                core.replicator.acked(peer),
+                core.replicator.match_index(peer),
                 mesh.last_contact_ms(peer),
                 standing.get(peer, "voter"),
-                core.space.is_out_at(peer),
+                core.space.is_peer_full(peer),
                 explanation(self._counters, peer),
             )
-            for peer in core.roster.others
+            for peer in core.member_tracker.others
         ]
 
     def members(self) -> MemberList:
         """Return the membership in effect on this node, which may be stale or uncommitted."""
-        return self._core.roster.current if self._core is not None else NOBODY
+        return self._core.member_tracker.current if self._core is not None else NO_MEMBERS
 
     def status(self) -> dict[str, object]:
         """Return the node's status as plain values, for /v1/cluster and metrics."""
@@ -457,20 +469,20 @@ class Consensus:
 
         This works on every member. Raises ReadError within `timeout_ms`.
         """
-        core = self._running
+        core = self._running_core
         if core is None or core.halted:
             raise ReadError(ReadFailure.STOPPED)
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
-        def ended(answer: int | ReadError) -> None:
+        def on_result(result: int | ReadError) -> None:
             if future.done():
                 return  # The caller was cancelled.
-            if isinstance(answer, ReadError):
-                future.set_exception(answer)
+            if isinstance(result, ReadError):
+                future.set_exception(result)
             else:
-                future.set_result(answer)
+                future.set_result(result)
 
-        core.read_index(ended, timeout_ms)
+        core.read_index(on_result, timeout_ms)
         return await future
 
     async def transfer_leadership(self, target: str | None, timeout_ms: int) -> str:
@@ -479,7 +491,7 @@ class Consensus:
         Raises TransferError if this node is not the leader, no follower is connected, or the target
         does not take over in time. A leader then keeps leading and accepting proposals.
         """
-        core = self._running
+        core = self._running_core
         if core is None:
             raise TransferError("this node is not running, so it cannot transfer leadership")
         return await transfer_leadership(core, self.wake, target, timeout_ms)
@@ -494,10 +506,11 @@ class Consensus:
         it.
         """
         split_address(node_id)
-        core = self._leading()
-        if standing == "joining" and (why := core.regions.obstacle_of(node_id)):
+        core = self._require_running()
+        if standing == "joining" and (blocker := core.regions.blocker_of(node_id)):
             raise MembershipError(
-                "unsafe", f"this member cannot become a voter: {node_id} is a learner that {why}"
+                "unsafe",
+                f"this member cannot become a voter: {node_id} is a learner that {blocker}",
             )
         add = functools.partial(core.membership.add, node_id, standing)
         return await change_members(core, self.wake, add, timeout_ms)
@@ -508,14 +521,14 @@ class Consensus:
         Errors are as for `add_member`. The leader cannot remove itself (code "is_leader"), so
         transfer leadership first.
         """
-        core = self._leading()
+        core = self._require_running()
         remove = functools.partial(core.membership.remove, node_id)
         return await change_members(core, self.wake, remove, timeout_ms)
 
     async def switch_over(self, region: str, timeout_ms: int) -> None:
         """Start moving all votes and the leadership to `region`, and return once that decision is
         committed. Only the leader can do this. Errors are as for `add_member`."""
-        core = self._leading()
+        core = self._require_running()
         start = functools.partial(core.regions.switch_over, region)
         await change_members(core, self.wake, start, timeout_ms)
 
@@ -525,14 +538,14 @@ class Consensus:
 
         A failover waits for the lease only if one of its voters knows it. So this returns only when
         a majority of every region has the new period on disk. Lifting the lease does not wait."""
-        core, give_up_at = self._leading(), now() + timeout_ms / 1000
+        core, deadline = self._require_running(), now() + timeout_ms / 1000
         change = functools.partial(core.regions.set_lease, lease_ms)
         await change_members(core, self.wake, change, timeout_ms)
-        index, term = core.roster.index, core.engine.term
-        while lease_ms and (unaware := core.regions.unaware_of(index)):
+        index, term = core.member_tracker.index, core.engine.term
+        while lease_ms and (unaware := core.regions.members_lacking(index)):
             await asyncio.sleep(RETRY_S)
             is_leading = core.engine.is_leader and core.engine.term == term and not core.halted
-            if not is_leading or now() > give_up_at:
+            if not is_leading or now() > deadline:
                 raise MembershipError(
                     "change_pending",
                     f"the standby lease is set on the primary, but {', '.join(unaware)} did not "
@@ -548,22 +561,22 @@ class Consensus:
         at_ms: int = 0,
         by: str = "",
         approve: Callable[[], Awaitable[None]] | None = None,
-    ) -> FailedOver:
+    ) -> FailoverResult:
         """Make this node's region the primary without the consent of the voters. Writes that the
         region has not received are lost. `at_ms` is the wall-clock time, and `by` is the operator
         for the audit trail. `approve()` runs once a majority of the region answers, and may raise
         to prevent the failover. Raises MembershipError."""
         from .regions.failover import fail_over
 
-        core = self._leading()
+        core = self._require_running()
         return await fail_over(
             core, region, ignore_obstacles=ignore_obstacles, at_ms=at_ms, by=by, approve=approve
         )
 
-    def _leading(self) -> Core:
-        if self._running is None:
+    def _require_running(self) -> Core:
+        if self._running_core is None:
             raise MembershipError("not_leader", "this node is not running")
-        return self._running
+        return self._running_core
 
     async def snapshot_now(self) -> int:
         """Writes a snapshot of the applied state and returns its index.
@@ -581,22 +594,22 @@ class Consensus:
         """The latest snapshot. Its file is removed or moved once two newer snapshots exist."""
         return self._snapshotter.newest if self._snapshotter is not None else None
 
-    def _note_members(self, roster: Roster) -> None:
+    def _warn_if_peers_differ(self, member_tracker: MemberTracker) -> None:
         """Warn if the configured peers differ from the stored membership, which takes
         precedence."""
         config = self._config
-        known, given = set(roster.links), set(config.peers)
-        if known and given != known and not config.join:
+        stored_peers, configured_peers = set(member_tracker.peers_to_connect), set(config.peers)
+        if stored_peers and configured_peers != stored_peers and not config.join:
             logger.warning(
                 "the members are %s, as recorded in this node's data folder; the peers "
                 "setting differs, and is used only at the first start",
-                ", ".join(roster.current.ids),
+                ", ".join(member_tracker.current.ids),
             )
 
     # Plumbing ------------------------------------------------------------------------------
 
     @property
-    def _running(self) -> Core | None:
+    def _running_core(self) -> Core | None:
         return None if self._stopped else self._core
 
     def wake(self) -> None:
@@ -618,16 +631,18 @@ class Consensus:
             self._ticker.plan(self._core)
 
     def _tick(self) -> None:
-        if (core := self._running) is None:
+        if (core := self._running_core) is None:
             return
         self.wake()
         if self._snapshotter is not None:
             self._snapshotter.snapshot_if_due()
         if self._spiller.is_due(core.journal):
-            self._keep(asyncio.ensure_future(self._spiller.begin(core.journal, self._host.offload)))
-        wanted = core.regions.tick() if core.regions.is_in_use and not core.halted else None
-        if successor := core.space.successor() or core.doubts.successor() or wanted:
-            self._keep(asyncio.ensure_future(transfer_or_step_down(core, self.wake, successor)))
+            self._track_task(
+                asyncio.ensure_future(self._spiller.begin(core.journal, self._host.offload))
+            )
+        region_target = core.regions.tick() if core.regions.is_in_use and not core.halted else None
+        if target := core.space.transfer_target() or core.doubts.transfer_target() or region_target:
+            self._track_task(asyncio.ensure_future(transfer_or_step_down(core, self.wake, target)))
 
     def _on_durable(self, batch: Batch, seconds: float, fsyncs: int, written: int) -> None:
         self._counters.fsync.add(seconds)
@@ -642,10 +657,10 @@ class Consensus:
             except ScratchError:
                 return  # The scratch file has reported it, and this node stops.
             done()
-            if (core := self._running) is not None:
+            if (core := self._running_core) is not None:
                 core.run_soon()
 
-        self._keep(asyncio.ensure_future(work()))
+        self._track_task(asyncio.ensure_future(work()))
 
     def fail_soon(self, reason: str) -> None:
         """Stop this node with a fatal error. Any thread may call this."""
@@ -667,12 +682,12 @@ class Consensus:
         """
 
         async def work() -> None:
-            arrived = await self._host.offload(job)
+            verified = await self._host.offload(job)
             if not self._stopped:
-                done(arrived)
+                done(verified)
 
-        self._keep(asyncio.ensure_future(work()))
+        self._track_task(asyncio.ensure_future(work()))
 
-    def _keep(self, job: asyncio.Future[None]) -> None:
-        self._jobs.add(job)
-        job.add_done_callback(self._jobs.discard)
+    def _track_task(self, job: asyncio.Future[None]) -> None:
+        self._background_tasks.add(job)
+        job.add_done_callback(self._background_tasks.discard)

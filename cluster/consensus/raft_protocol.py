@@ -13,15 +13,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from .component_dependencies import RaftComponent, Shared
+from .component_dependencies import RaftComponent, RaftDependencies
 from .counters import Counters
-from .log.full_disk_handling import Space
+from .log.full_disk_handling import DiskSpace
 from .log.hung_disk_detector import DiskWatch
 from .log.journal import Journal
 from .log.segments import Batch
-from .members.change_safety_rules import Membership
-from .members.current_configuration import Roster
-from .members.member_list import MemberList, first_members
+from .members.change_safety_rules import MembershipChanger
+from .members.current_configuration import MemberTracker
+from .members.member_list import MemberList, initial_members
 from .members.refused_connection_messages import IN_DOUBT
 from .members.rejected_by_peers import PeerRejections
 from .network.mesh import Connected, Disconnected, Event, Network, Received, Refused
@@ -61,10 +61,10 @@ from .regions.lease import NO_LEASE
 from .regions.region_coordinator import Regions
 from .replication.applier import COMMAND, Applier
 from .replication.election import Election
-from .replication.follower_appends import Acceptor
+from .replication.follower_appends import AppendHandler
 from .replication.linearizable_reads import Reads
 from .replication.proposals import Proposals
-from .replication.replicator import Announcer, Replicator, Work
+from .replication.replicator import CommitAnnouncer, Replicator, Work
 from .replication.replies_awaiting_fsync import SendQueue
 from .safety_guards import Guards
 from .snapshots.receive_and_install import Installer, VerifiedSnapshot
@@ -76,7 +76,7 @@ INTAKE_MAX = 512
 DEFERRED_S = (0.015, 0.03)
 DEFERRED_ENTRIES_MAX = 64
 DEFERRED_BYTES_MAX = 16 << 10  # of one message; larger entries gain nothing by waiting
-MOVES_LOG = (Append, AppendReply)
+FAST_PATH_MESSAGES = (Append, AppendReply)
 
 
 class Core:
@@ -109,25 +109,25 @@ class Core:
         self.guards = Guards(config.disabled_guards)
         self.halted = False
         self.intake_open = True
-        self.handing_over = False
+        self.is_transferring = False
         self.on_diverged: Callable[[str], None] = lambda why: None
         self._wake = wake
         self._on_role = on_role
-        self._reported_standing: Standing | None = None
+        self._reported_role: Standing | None = None
         self._last_run = now()
         self._will_tick = False  # True while the current run has yet to tick the engine.
         # True if only plain replication is in progress, which allows the fast path.
-        self._is_quiet = False
+        self._allows_fast_path = False
         # When a follower must apply its deferred entries; 0 if there are none.
         self._deferred_until = 0.0
-        members = members or first_members((config.node_id, *config.peers))
-        self.roster = Roster(config.node_id, members, applied)
-        journal.watch(self.roster)
-        self.engine = Engine(config, journal, self, applied, self.roster, self.guards)
+        members = members or initial_members((config.node_id, *config.peers))
+        self.member_tracker = MemberTracker(config.node_id, members, applied)
+        journal.watch(self.member_tracker)
+        self.engine = Engine(config, journal, self, applied, self.member_tracker, self.guards)
         self.send_queue = SendQueue(network, journal, self.guards)
         self.proposals = Proposals(config, self.guards, counters)
         self.applier = Applier(machine, self.engine, journal, self.proposals, counters, self.guards)
-        shared = Shared(
+        dependencies = RaftDependencies(
             config,
             self.engine,
             journal,
@@ -135,22 +135,22 @@ class Core:
             self.send_queue,
             self.guards,
             counters,
-            self.roster,
+            self.member_tracker,
         )
-        self.space = Space(shared)
-        self.doubts = PeerRejections(shared)
-        self.election = Election(shared, self.space)
-        self.replicator = Replicator(shared, self.space)
-        self.space.acked = self.doubts.acked = self.replicator.acked
-        self.announcer = Announcer(
-            shared,
+        self.space = DiskSpace(dependencies)
+        self.doubts = PeerRejections(dependencies)
+        self.election = Election(dependencies, self.space)
+        self.replicator = Replicator(dependencies, self.space)
+        self.space.match_index = self.doubts.match_index = self.replicator.match_index
+        self.announcer = CommitAnnouncer(
+            dependencies,
             self.proposals,
             self.replicator,
             lambda work: later(partial(self._run_guarded, work)),
         )
-        self.disk_watch = DiskWatch(shared, self.replicator)
-        self.reads = Reads(shared, self.replicator)
-        self.acceptor = Acceptor(
+        self.disk_watch = DiskWatch(dependencies, self.replicator)
+        self.reads = Reads(dependencies, self.replicator)
+        self.append_handler = AppendHandler(
             self.engine,
             journal,
             self.send_queue,
@@ -158,19 +158,23 @@ class Core:
             self.guards,
             counters,
             self.space,
-            self.roster,
+            self.member_tracker,
         )
-        self.membership = Membership(shared, self.proposals, self.replicator, self._may_change)
-        self.regions = Regions(shared, self.election, self.replicator, self.membership, self.fail)
+        self.membership = MembershipChanger(
+            dependencies, self.proposals, self.replicator, self._may_change
+        )
+        self.regions = Regions(
+            dependencies, self.election, self.replicator, self.membership, self.fail
+        )
         self.lease = self.regions.lease
         self.reads.lacks_lease = lambda: self.lease.is_missing
-        self.events = Events(
-            shared, self.election, self.replicator, self.reads, self.acceptor, self.doubts,
-            self.space, self.regions, self.fail,
+        self.events = EventRouter(
+            dependencies, self.election, self.replicator, self.reads, self.append_handler,
+            self.doubts, self.space, self.regions, self.fail,
         )  # fmt: skip
-        self.roster.on_change = self._members_changed
+        self.member_tracker.on_change = self._members_changed
         self._members_changed()
-        if self.roster.is_only_voter:
+        if self.member_tracker.is_only_voter:
             self.engine.deadline = 0.0  # A sole voter campaigns immediately.
 
     # The one loop --------------------------------------------------------------------------
@@ -193,10 +197,10 @@ class Core:
         Return True if the message was handled, and False if the caller must call `run()`.
         """
         inbox = self.network.inbox
-        if not self._is_quiet or len(inbox) != 1:
+        if not self._allows_fast_path or len(inbox) != 1:
             return False
         event = inbox[0]
-        if type(event) is not Received or type(event.message) not in MOVES_LOG:
+        if type(event) is not Received or type(event.message) not in FAST_PATH_MESSAGES:
             return False
         inbox.clear()
         self._run_guarded(self._run_fast_path, event)
@@ -206,7 +210,7 @@ class Core:
         self._note_stall()
         self.events.on_message(event)
         engine = self.engine
-        if not self._is_quiet or engine.role_term_and_leader() != self._reported_standing:
+        if not self._allows_fast_path or engine.role_term_and_leader() != self._reported_role:
             self._run()
             return
         self.counters.runs += 1
@@ -233,9 +237,9 @@ class Core:
         every linearizable read causes. A leader that has no next entry announces the commit."""
         engine, deadline = self.engine, self._deferred_until
         self._deferred_until = 0.0
-        if not 0 < len(event.blob) <= DEFERRED_BYTES_MAX or self.applier.is_midway:
+        if not 0 < len(event.blob) <= DEFERRED_BYTES_MAX or self.applier.is_mid_entry:
             return False
-        if not 0 < self.acceptor.leader_commit - engine.applied_index <= DEFERRED_ENTRIES_MAX:
+        if not 0 < self.append_handler.leader_commit - engine.applied_index <= DEFERRED_ENTRIES_MAX:
             return False
         if deadline and self._last_run >= deadline:
             return False
@@ -277,26 +281,32 @@ class Core:
         journal.start_flush()
         self.disk_watch.check(self._last_run)
         self.proposals.expire()
-        self.roster.settled(engine.applied_index)
+        self.member_tracker.drop_superseded(engine.applied_index)
         self.reads.step()
         self._report_role()
         self.proposals.run_callbacks()
-        self.reads.call_back()
+        self.reads.run_callbacks()
         self.announcer.announce_if_advanced()
         queued = self.proposals.queued
-        more = queued and self.intake_open and not self.membership.is_naming
+        can_append_more = queued and self.intake_open and not self.membership.is_incarnation_pending
         applied = engine.applied_index
-        has_more = more or (applied < self.appliable() and journal.is_entry_in_memory(applied + 1))
+        has_more = can_append_more or (
+            applied < self.appliable() and journal.is_entry_in_memory(applied + 1)
+        )
         if has_more:
             self._wake()
-        is_settled = self.roster.index <= applied and not self.roster.is_unsettled
-        is_busy = has_more or queued or self.space.is_out or self.reads.is_busy
+        is_membership_stable = (
+            self.member_tracker.index <= applied and not self.member_tracker.needs_automatic_change
+        )
+        is_busy = has_more or queued or self.space.is_full or self.reads.is_busy
         # Only a full run checks the lease before it acknowledges anything.
         is_leased = self.lease.period_ms and engine.is_leader
-        self._is_quiet = is_settled and not (is_busy or is_leased) and self.config.fast_paths
+        self._allows_fast_path = (
+            is_membership_stable and not (is_busy or is_leased) and self.config.fast_paths
+        )
 
     def run_soon(self) -> None:
-        self._is_quiet = False
+        self._allows_fast_path = False
         self._wake()
 
     def _append_and_send(self) -> None:
@@ -310,17 +320,17 @@ class Core:
         if self.halted:
             return
         self.journal.on_durable(batch)
-        self.disk_watch.moved_at = now()
+        self.disk_watch.last_progress_at = now()
         self.send_queue.release()
-        if self.engine.is_leader and not self._will_tick and self._waited_for_disk():
+        if self.engine.is_leader and not self._will_tick and self._disk_write_unblocks():
             self.run_soon()
 
-    def _waited_for_disk(self) -> bool:
+    def _disk_write_unblocks(self) -> bool:
         """Return whether the leader's finished disk write allows progress. Usually it does not,
         because the entry still waits for the followers' disks."""
         engine = self.engine
         is_behind = engine.applied_index < max(engine.commit_index, engine.noop_index())
-        return self.roster.is_only_voter or is_behind or self.replicator.is_commit_due()
+        return self.member_tracker.is_only_voter or is_behind or self.replicator.is_commit_due()
 
     def fail(self, reason: str) -> None:
         """Halt permanently and report the fatal error. The node sends nothing afterwards."""
@@ -335,7 +345,7 @@ class Core:
         self.proposals.leadership_lost(reason)
         self.proposals.run_callbacks()
         self.reads.end_all(ReadFailure.STOPPED)
-        self.reads.call_back()
+        self.reads.run_callbacks()
 
     def propose(self, entry: bytes, callback: ProposalCallback) -> None:
         refusal = None
@@ -369,21 +379,21 @@ class Core:
         """Return the highest index known to be committed, including entries that this node lacks.
         Entries that a follower defers do not count yet, so that a busy follower does not appear to
         lag. A follower that lacks committed entries, as with a full disk, really does lag."""
-        if self._deferred_until and self.acceptor.leader_commit <= self.engine.commit_index:
+        if self._deferred_until and self.append_handler.leader_commit <= self.engine.commit_index:
             return self.engine.applied_index
-        return max(self.engine.commit_index, self.acceptor.leader_commit)
+        return max(self.engine.commit_index, self.append_handler.leader_commit)
 
     def appliable(self) -> int:
         """Return the last index that may be applied. A sole voter waits for its own disk (A9)."""
         commit = self.engine.commit_index
-        if self.roster.is_only_voter and self.guards.on("a9_own_disk"):
+        if self.member_tracker.is_only_voter and self.guards.on("a9_own_disk"):
             return min(commit, self.journal.durable_index)
         return commit
 
     def _may_change(self) -> bool:
         """Return whether membership may change, which needs disk space and a committed entry of the
         leader's term."""
-        if self.space.is_out:
+        if self.space.is_full:
             return False
         if not self.guards.on("a7_own_term"):
             return self.engine.is_leader
@@ -391,21 +401,25 @@ class Core:
 
     def _members_changed(self) -> None:
         """Update all components after a configuration was appended, applied or truncated."""
-        self._is_quiet = False
-        self.engine.set_members(self.roster.voters, self.roster.learners)
+        self._allows_fast_path = False
+        self.engine.set_members(self.member_tracker.voters, self.member_tracker.learners)
         if self.engine.is_leader:
             self.replicator.members_changed()
         self.lease.members_changed()
-        knows_any = bool(self.roster.current.members)
-        self.network.announce_incarnation(self.roster.reported_incarnation)
-        self.network.set_peers(self.roster.links if knows_any else self.config.peers)
+        has_members = bool(self.member_tracker.current.members)
+        self.network.announce_incarnation(self.member_tracker.reported_incarnation)
+        self.network.set_peers(
+            self.member_tracker.peers_to_connect if has_members else self.config.peers
+        )
 
     def reason_to_refuse(self, node_id: str, folder: str, incarnation: str | None = None) -> str:
         """Return the reason to reject a peer, such as a wiped disk or another incarnation, or ""
         (A7)."""
         if not self.guards.on("a7_folder"):
             return ""
-        refusal = self.roster.refusal(self.engine.applied_index, node_id, folder, incarnation)
+        refusal = self.member_tracker.refusal(
+            self.engine.applied_index, node_id, folder, incarnation
+        )
         if refusal in ("other_folder", IN_DOUBT) and self._is_replaying_earlier_generation():
             return ""  # After a failover, all the members in that old log may have new folders.
         return refusal
@@ -414,20 +428,22 @@ class Core:
         return self.regions.has_left_generation and not self.regions.is_bound
 
     def _note_stall(self) -> None:
-        at = now()
-        idle = at - self._last_run
-        self._last_run = at
-        if idle * 1000 > self.counters.stall_max_ms:
-            self.counters.stall_max_ms = round(idle * 1000, 1)
-        if idle > self.config.election_min_ms / 2000:
-            self.disk_watch.moved_at = at  # The disk's report may be waiting on the stalled loop.
-            self.election.slept()
+        now_s = now()
+        gap_s = now_s - self._last_run
+        self._last_run = now_s
+        if gap_s * 1000 > self.counters.stall_max_ms:
+            self.counters.stall_max_ms = round(gap_s * 1000, 1)
+        if gap_s > self.config.election_min_ms / 2000:
+            self.disk_watch.last_progress_at = (
+                now_s  # The disk's report may be waiting on the stalled loop.
+            )
+            self.election.on_stall()
 
     def _report_role(self) -> None:
         engine = self.engine
-        standing = engine.role_term_and_leader()
-        if standing != self._reported_standing:
-            self._reported_standing = standing
+        role_state = engine.role_term_and_leader()
+        if role_state != self._reported_role:
+            self._reported_role = role_state
             self._on_role(engine.role(), engine.term, engine.leader())
 
     # Hooks of the engine -------------------------------------------------------------------
@@ -470,7 +486,7 @@ class Core:
         engine, queued = self.engine, self.proposals.queued
         if not queued or not self.intake_open or not engine.is_leader:
             return
-        if self.membership.is_naming:
+        if self.membership.is_incarnation_pending:
             return
         for _ in range(min(queued, INTAKE_MAX)):
             proposal = self.proposals.next_queued()
@@ -482,11 +498,11 @@ class Core:
 
     # Snapshots -----------------------------------------------------------------------------
 
-    def snapshot_arrived(self, peer: str, arrived: VerifiedSnapshot) -> None:
+    def snapshot_arrived(self, peer: str, verified: VerifiedSnapshot) -> None:
         if self.halted or self.events.installer is None:
             return
         try:
-            self.events.installer.on_arrived(peer, arrived)
+            self.events.installer.on_arrived(peer, verified)
         except Exception as error:
             self.fail(f"a received snapshot cannot be installed: {error!r}")
         self.run_soon()
@@ -502,32 +518,32 @@ class Core:
 # This allows several elections per second for longer than any node could be offline. A faulty node
 # could still leap this far a billion times before terms run out. The limit also keeps
 # generations apart, so it must stay below half of `TERMS_PER_GENERATION`.
-TERM_LEAP_MAX = 1 << 32
+TERM_JUMP_MAX = 1 << 32
 
 
-class Events(RaftComponent):
+class EventRouter(RaftComponent):
     """Dispatches network events. `fail(reason)` stops the node if a peer rejects it permanently."""
 
     def __init__(
         self,
-        shared: Shared,
+        dependencies: RaftDependencies,
         election: Election,
         replicator: Replicator,
         reads: Reads,
-        acceptor: Acceptor,
-        doubts: PeerRejections,
-        space: Space,
+        append_handler: AppendHandler,
+        rejections: PeerRejections,
+        space: DiskSpace,
         regions: Regions,
         fail: Callable[[str], None],
     ) -> None:
-        super().__init__(shared)
+        super().__init__(dependencies)
         self._election = election
         self._replicator = replicator
-        self._acceptor = acceptor
-        self._doubts = doubts
+        self._append_handler = append_handler
+        self._rejections = rejections
         self._fencing = regions.fencing
         self._fail = fail
-        self._old_connections = not shared.guards.on("old_connection")
+        self._accepts_old_connections = not dependencies.guards.on("old_connection")
         self.installer: Installer | None = None
         self._handlers: dict[type[Message], Callable[[str, Any], None]] = {
             AppendReply: replicator.on_reply,
@@ -550,12 +566,12 @@ class Events(RaftComponent):
         if isinstance(event, Received):
             self.on_message(event)
         elif isinstance(event, Connected):
-            self._doubts.on_connected(event.peer)
+            self._rejections.on_connected(event.peer)
             self._fencing.peer_connected(event.peer)
             self._engine.peer_connected(event.peer)
             self._replicator.peer_connected(event.peer)
         elif isinstance(event, Refused):
-            if (reason := self._doubts.on_refused(event)) is not None:
+            if (reason := self._rejections.on_refused(event)) is not None:
                 self._fail(reason)
         elif isinstance(event, Disconnected) and not self._network.epoch(event.peer):
             self._engine.peer_disconnected(event.peer)
@@ -563,7 +579,7 @@ class Events(RaftComponent):
 
     def on_message(self, event: Received) -> None:
         peer, message, blob = event.peer, event.message, event.blob
-        if event.epoch != self._network.epoch(peer) and not self._old_connections:
+        if event.epoch != self._network.epoch(peer) and not self._accepts_old_connections:
             self._counters.dropped["old_connection"] += 1
             return
         if implausibility := implausibility_of(message, len(blob), self._engine.term):
@@ -574,9 +590,12 @@ class Events(RaftComponent):
             if handler is not None:
                 handler(peer, message)
             elif isinstance(message, Append):
-                self._acceptor.on_append(peer, message, blob)
+                self._append_handler.on_append(peer, message, blob)
             elif isinstance(message, SnapshotChunk):
-                if self._acceptor.on_chunk_received(peer, message) and self.installer is not None:
+                if (
+                    self._append_handler.on_chunk_received(peer, message)
+                    and self.installer is not None
+                ):
                     self.installer.on_chunk(peer, message, bytes(blob))
             else:
                 self._counters.dropped["unexpected_message"] += 1
@@ -591,10 +610,10 @@ def implausibility_of(message: Message, blob_bytes: int, own_term: int) -> str:
     keep a bug in one member from causing irreversible harm, especially a term so high that no
     election could follow it.
     """
-    if getattr(message, "term", 0) > own_term + TERM_LEAP_MAX:
+    if getattr(message, "term", 0) > own_term + TERM_JUMP_MAX:
         return "absurd_term"
-    contradicts = CONTRADICTIONS.get(type(message))
-    return "absurd_message" if contradicts and contradicts(message, blob_bytes) else ""
+    is_implausible = IMPLAUSIBILITY_CHECKS.get(type(message))
+    return "absurd_message" if is_implausible and is_implausible(message, blob_bytes) else ""
 
 
 def _is_implausible_append(message: Append, blob_bytes: int) -> bool:
@@ -609,7 +628,7 @@ def _is_implausible_chunk(message: SnapshotChunk, blob_bytes: int) -> bool:
     return message.index_term > message.term or message.offset + blob_bytes > message.size
 
 
-CONTRADICTIONS: dict[type[Message], Callable[[Any, int], bool]] = {
+IMPLAUSIBILITY_CHECKS: dict[type[Message], Callable[[Any, int], bool]] = {
     Append: _is_implausible_append,
     RequestVote: _is_implausible_campaign,
     PreVote: _is_implausible_campaign,

@@ -13,7 +13,7 @@ from typing import NamedTuple, SupportsBytes
 from cluster.scratch_files import Spilled
 
 from .log.recovery import Entry
-from .members.member_list import NOBODY, MemberList
+from .members.member_list import NO_MEMBERS, MemberList
 from .raft_node import Consensus
 from .regions.region_coordinator import Regions
 from .replication.applier import COMMAND
@@ -40,7 +40,7 @@ def health_of(consensus: Consensus) -> Health:
         return Health()
     return Health(
         core.counters.disk_full,
-        round(core.disk_watch.silent_s() * 1000),
+        round(core.disk_watch.pending_write_s() * 1000),
         core.config.disk_stall_ms,
         receiver is not None and receiver.is_receiving,
     )
@@ -55,7 +55,7 @@ def regions_of(consensus: Consensus) -> Regions | None:
 def applied_members(consensus: Consensus) -> MemberList:
     """Return the last configuration that this node applied. It is committed but may be stale."""
     core = consensus._core
-    return core.roster.at(core.engine.applied_index) if core is not None else NOBODY
+    return core.member_tracker.at(core.engine.applied_index) if core is not None else NO_MEMBERS
 
 
 def applied_entries(consensus: Consensus, after: int) -> list[tuple[int, SupportsBytes]] | None:
@@ -72,7 +72,7 @@ def applied_entries(consensus: Consensus, after: int) -> list[tuple[int, Support
 
 def _commands(entries: list[Entry]) -> list[tuple[int, SupportsBytes]]:
     return [
-        (index, _Applied(command))
+        (index, _LazyCommand(command))
         for command, index, _ in entries
         if isinstance(command, Spilled) or command[:1] == COMMAND
     ]
@@ -95,9 +95,9 @@ def log_tail(consensus: Consensus, after: int) -> LogTail:
         return LogTail([], 0, 0, 0)
     journal = core.journal
     count = journal.last_index - after
-    held = journal.held_entries(after + 1, journal.log_bytes, count) if count > 0 else []
-    size = sum(len(entry[0]) for entry in held)
-    return LogTail(_commands(held), size, journal.last_index, journal.last_term)
+    entries = journal.held_entries(after + 1, journal.log_bytes, count) if count > 0 else []
+    size = sum(len(entry[0]) for entry in entries)
+    return LogTail(_commands(entries), size, journal.last_index, journal.last_term)
 
 
 def term_at(consensus: Consensus, index: int) -> int | None:
@@ -137,12 +137,12 @@ def may_lack_entries(consensus: Consensus) -> bool:
     core = consensus._core
     if core is None or core.engine.is_leader:
         return False
-    acceptor = core.acceptor
-    if not acceptor.leader_commit_term:
+    append_handler = core.append_handler
+    if not append_handler.leader_commit_term:
         return not core.counters.leaderships
     return (
-        acceptor.leader_commit > core.engine.commit_index
-        or core.journal.last_term < acceptor.leader_commit_term
+        append_handler.leader_commit > core.engine.commit_index
+        or core.journal.last_term < append_handler.leader_commit_term
     )
 
 
@@ -158,11 +158,13 @@ def connected_peers(consensus: Consensus) -> dict[str, dict[str, str]]:
     core = consensus._core
     if core is None or (mesh := consensus._mesh) is None:
         return {}
-    known = sorted({*core.roster.links, *core.config.peers, core.engine.leader() or ""})
-    return {peer: mesh.meta(peer) for peer in known if mesh.epoch(peer)}
+    peer_ids = sorted(
+        {*core.member_tracker.peers_to_connect, *core.config.peers, core.engine.leader() or ""}
+    )
+    return {peer: mesh.meta(peer) for peer in peer_ids if mesh.epoch(peer)}
 
 
-class _Applied(NamedTuple):
+class _LazyCommand(NamedTuple):
     command: bytes | Spilled
 
     def __bytes__(self) -> bytes:

@@ -206,8 +206,8 @@ def plan_append(
         return AppendPlan(*end, entries, prev + len(entries))
     if prev > log.last_index:
         return AppendPlan(*end, [], reset_to=log.last_index + 1)
-    own = log.term_at(prev)
-    if own is not None and own != message.prev_term:
+    local_term = log.term_at(prev)
+    if local_term is not None and local_term != message.prev_term:
         if prev <= commit:
             return AppendPlan(*end, [], fatal=f"the leader differs at committed entry {prev}")
         reset_to = first_of_term(log, prev, max(commit, agreed)) if whole_terms else prev
@@ -219,8 +219,8 @@ def plan_append(
             continue
         if log.term_at(index) is not None and index <= commit:
             return AppendPlan(*end, [], fatal=f"the leader differs at committed entry {index}")
-        before = log.term_at(index - 1)
-        return AppendPlan(index - 1, before or 0, entries[position:], matched)
+        previous_term = log.term_at(index - 1)
+        return AppendPlan(index - 1, previous_term or 0, entries[position:], matched)
     return AppendPlan(*end, [], matched)
 
 
@@ -233,13 +233,13 @@ def first_of_term(log: LogView, index: int, commit: int) -> int:
     return index
 
 
-def entries_are_sound(message: Append, entries: list[Entry]) -> bool:
+def entries_are_valid(message: Append, entries: list[Entry]) -> bool:
     """Check that terms never decrease or exceed the sender's, and that configurations decode."""
-    last = message.prev_term
+    previous_term = message.prev_term
     for command, _, term in entries:
-        if term < last or term > message.term:
+        if term < previous_term or term > message.term:
             return False
-        last = term
+        previous_term = term
         if command[:1] != CONFIG:
             continue
         try:
@@ -249,7 +249,7 @@ def entries_are_sound(message: Append, entries: list[Entry]) -> bool:
     return True
 
 
-def log_is_current(last_term: int, last_index: int, own_term: int, own_index: int) -> bool:
+def log_is_up_to_date(last_term: int, last_index: int, own_term: int, own_index: int) -> bool:
     """Return whether the candidate's log is at least as complete as the voter's (Raft 5.4.1)."""
     return (last_term, last_index) >= (own_term, own_index)
 

@@ -41,9 +41,9 @@ from cluster.machine.effects import Finished
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.queue_and_task_controls import QueueSet
-from cluster.vitals.throttle_background_threads import AT_ONCE, ThreadThrottle
+from cluster.vitals.throttle_background_threads import UNTHROTTLED, ThreadThrottle
 
-GATHER_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
+BATCH_WAIT_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
 BATCH_ROWS = 8192  # the writer stops waiting at this many rows
 BUFFER_ROWS_MAX = 500_000
 BUFFER_BYTES_MAX = 256 << 20  # counted only while writing fails
@@ -65,23 +65,28 @@ class History:
         self._path = path
         self._retention_ms = retention_ms
         self._clock = clock
-        self._writer_store = Store.repaired(path, clock.now_ms())
-        standing = self._writer_store.write_progress()
-        self._index_at_open = standing.index_last
-        self.was_used = standing.index_last > 0  # The file has data from before this start.
+        self._writer_store = Store.open_or_replace(path, clock.now_ms())
+        progress = self._writer_store.write_progress()
+        self._index_at_open = progress.index_last
+        self.was_used = progress.index_last > 0  # The file has data from before this start.
         self._index_written = self._index_at_open
         self._index_added = 0
-        self._missing = MissingHistory(standing)
+        self._missing = MissingHistory(progress)
         self.exchange = Exchange(path, self._writer_store, self._missing, self._notify_gap)
         self._readers = Readers(path, self.exchange.retry_after_repair)
         self.search = self._readers.search  # runs other modules' queries in the search thread
-        self.functions, self.worker_counts = StepJournalHistory(self._readers), WorkerCountHistory()
-        self.ids = PastIds(self._readers)
-        self._upkeep = Maintenance(path, self._writer_store, retention_ms, clock)
-        self.hurry = self._upkeep.speed_up
-        self.exchange.readers = (*self._readers.stores, self._upkeep.reader)
-        self._index_missing: int | None = None  # first log index whose rows were dropped
-        self._deleted: dict[str, tuple[int, int]] = {}  # by tenant: the index and time of `hide`
+        self.step_journals, self.worker_counts = (
+            StepJournalHistory(self._readers),
+            WorkerCountHistory(),
+        )
+        self.ids = StoredIds(self._readers)
+        self._maintenance = Maintenance(path, self._writer_store, retention_ms, clock)
+        self.speed_up_maintenance = self._maintenance.speed_up
+        self.exchange.readers = (*self._readers.stores, self._maintenance.reader)
+        self._first_dropped_index: int | None = None  # first log index whose rows were dropped
+        self._deleted_tenants: dict[
+            str, tuple[int, int]
+        ] = {}  # by tenant: the index and time of `hide`
         # the arguments of `keep_only`
         self._keep_only_arguments: tuple[frozenset[str], int] | None = None
         self._changed = threading.Condition()  # guards the attributes below
@@ -98,7 +103,7 @@ class History:
         self._counts = dict.fromkeys(("rows_written", "write_errors", "rows_lost"), 0)
         self._writer = threading.Thread(target=self._run, name="history-writer", daemon=True)
         self._writer.start()
-        self._upkeep.start()
+        self._maintenance.start()
 
     @classmethod
     def open(cls, path: Path | str, retention_ms: int, clock: Clock | None = None) -> Self:
@@ -107,8 +112,8 @@ class History:
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
         """Buffers the jobs that log entry `index` finished. Never blocks and never raises."""
-        crowded = self._failing or self._buffer.rows >= BUFFER_ROWS_MAX
-        if crowded and not self._has_room(index, finished):
+        is_under_pressure = self._failing or self._buffer.rows >= BUFFER_ROWS_MAX
+        if is_under_pressure and not self._has_room(index, finished):
             return
         with self._changed:
             buffer = self._buffer
@@ -122,8 +127,8 @@ class History:
 
     def add_schedule_events(self, index: int, events: Sequence[PastEvent]) -> None:
         """Buffers the schedule events of log entry `index`. Never blocks and never raises."""
-        crowded = self._failing or len(self._events) >= BUFFER_ROWS_MAX
-        if crowded and not self._has_room(index, (), len(events)):
+        is_under_pressure = self._failing or len(self._events) >= BUFFER_ROWS_MAX
+        if is_under_pressure and not self._has_room(index, (), len(events)):
             return
         with self._changed:
             self._mark_applied(index)
@@ -137,7 +142,7 @@ class History:
             if not self._missing.skip_to(index, until_ms):
                 return
             self._index_added = max(self._index_added, index)
-            self._index_missing = None  # the gap covers the dropped rows
+            self._first_dropped_index = None  # the gap covers the dropped rows
             self._changed.notify()
         gap = self._missing.gaps[-1]
         log.warning(
@@ -159,7 +164,7 @@ class History:
         self._gap_listeners.append(listener)
 
     @property
-    def lacks(self) -> Sequence[Gap]:
+    def gaps(self) -> Sequence[Gap]:
         """The known gaps: ranges of log entries whose finished jobs this node is missing, in log
         order."""
         return self._missing.gaps
@@ -167,15 +172,15 @@ class History:
     @property
     def is_complete(self) -> bool:
         """Whether the history has every finished job within the retention period."""
-        return not self._missing.gaps and self._index_missing is None
+        return not self._missing.gaps and self._first_dropped_index is None
 
     def missing_ranges(self, index: int) -> tuple[tuple[int, int], ...]:
         """Returns the missing ranges up to entry `index` as (first, last), including dropped
         rows."""
-        found = [gap.entries for gap in self._missing.gaps]
-        if self._index_missing is not None:
-            found.append((self._index_missing, index))
-        return tuple((first, min(last, index)) for first, last in found if first <= index)
+        ranges = [gap.entries for gap in self._missing.gaps]
+        if self._first_dropped_index is not None:
+            ranges.append((self._first_dropped_index, index))
+        return tuple((first, min(last, index)) for first, last in ranges if first <= index)
 
     def retention_cutoff_ms(self) -> int:
         """Returns the retention cutoff, before which finished jobs are pruned; 0 if all are
@@ -190,7 +195,7 @@ class History:
         return self._visible(row if other is None else _latest(row, other))
 
     def _visible(self, row: FinishedJob | None) -> FinishedJob | None:
-        if row is None or not (self._deleted or self._keep_only_arguments):
+        if row is None or not (self._deleted_tenants or self._keep_only_arguments):
             return row
         return None if self._is_hidden(row.queue, row.index, row.finished_ms) else row
 
@@ -204,8 +209,8 @@ class History:
             and not (dot and tenant in self._keep_only_arguments[0])
         ):
             return True
-        until = self._deleted.get(tenant) if dot else None
-        return until is not None and index <= until[0] and at_ms <= until[1]
+        deletion = self._deleted_tenants.get(tenant) if dot else None
+        return deletion is not None and index <= deletion[0] and at_ms <= deletion[1]
 
     async def lookup(self, job_id: int) -> FinishedJob | None:
         """Returns a job's row from the buffer or the file; None if it never finished or was pruned.
@@ -312,18 +317,19 @@ class History:
         ]
 
     async def totals(
-        self, span_ms: int, since_ms: int, kind: str, pace: ThreadThrottle = AT_ONCE
+        self, span_ms: int, since_ms: int, kind: str, throttle: ThreadThrottle = UNTHROTTLED
     ) -> dict[hourly_and_daily_totals.Key, hourly_and_daily_totals.Total]:
         """Returns aggregates of the jobs that finished since `since_ms`, from hourly or daily
         buckets. They lag by about half a minute. Raises HistoryError when the file cannot be
         read."""
-        steps = await self._readers.search(
+        sums = await self._readers.search(
             lambda store: [
-                s.sums() for s in hourly_and_daily_totals.stored(store.db, span_ms, since_ms, kind)
+                s.sums()
+                for s in hourly_and_daily_totals.read_encoded(store.db, span_ms, since_ms, kind)
             ]
         )
         return await asyncio.to_thread(
-            hourly_and_daily_totals.summed, pace.of(chain.from_iterable(steps)), kind
+            hourly_and_daily_totals.sum_by_key, throttle.throttled(chain.from_iterable(sums)), kind
         )
 
     async def flushed(self, index: int) -> None:
@@ -341,22 +347,22 @@ class History:
             self._waiters.append((loop, waiter))
             self._changed.notify()
         await waiter
-        if self._index_missing is not None and index >= self._index_missing:
+        if self._first_dropped_index is not None and index >= self._first_dropped_index:
             raise HistoryError(
-                f"the job history {self._path} lacks jobs since log index {self._index_missing}: "
-                "free space on its disk and restart the node"
+                f"the job history {self._path} lacks jobs since log index "
+                f"{self._first_dropped_index}: free space on its disk and restart the node"
             )
 
     def hide(self, index: int, tenant: str, until_ms: int) -> None:
         """Hides a deleted tenant's rows from reads until `erase` has removed them, so that a new
         tenant with the same name cannot read them."""
-        self._deleted[tenant] = index, until_ms
+        self._deleted_tenants[tenant] = index, until_ms
 
     async def erase(self, index: int, tenant: str, until_ms: int) -> None:
         """Schedules deletion of a tenant's jobs and schedule events up to `until_ms` and log entry
         `index`. Deletion takes a few minutes. Raises HistoryError like `flushed`."""
         await self.flushed(index)
-        self._upkeep.eraser.ask(tenant, until_ms)
+        self._maintenance.eraser.request(tenant, until_ms)
 
     def keep_only(self, tenants: Iterable[str], until_ms: int) -> None:
         """Schedules deletion of the stored data up to `until_ms`, except that of these tenants. A
@@ -364,7 +370,7 @@ class History:
         once, as after `hide`."""
         tenants = frozenset(tenants)
         self._keep_only_arguments = tenants, until_ms
-        self._upkeep.eraser.keep_only(tenants, until_ms)
+        self._maintenance.eraser.keep_only(tenants, until_ms)
 
     async def close(self) -> None:
         """Makes one attempt to write and sync the buffer, then closes the file."""
@@ -375,7 +381,7 @@ class History:
             self._changed.notify()
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(None, self._writer.join)
-        await loop.run_in_executor(None, self._upkeep.close)
+        await loop.run_in_executor(None, self._maintenance.close)
         await self._readers.close()
         await loop.run_in_executor(None, self.exchange.close)
         self._writer_store.close()
@@ -384,7 +390,7 @@ class History:
         """Returns the counters since the start, for metrics."""
         return {
             **self._counts,
-            **self._upkeep.stats(),
+            **self._maintenance.stats(),
             **self.exchange.counts,
             "cached_bytes": self._readers.cached_bytes(),
             "complete": self.is_complete,
@@ -397,7 +403,7 @@ class History:
     def _mark_applied(self, index: int) -> None:
         """Records that entry `index` was applied. The caller holds the lock."""
         self._index_added = max(self._index_added, index)
-        if self._index_missing is None:
+        if self._first_dropped_index is None:
             self._missing.note_received(index)
 
     def _has_room(self, index: int, finished: Sequence[Finished], events: int = 0) -> bool:
@@ -409,8 +415,8 @@ class History:
         if self._failing_bytes + size <= BUFFER_BYTES_MAX and buffered <= BUFFER_ROWS_MAX:
             self._failing_bytes += size
             return True
-        if self._index_missing is None:
-            self._index_missing = index
+        if self._first_dropped_index is None:
+            self._first_dropped_index = index
             log.critical(
                 "the job history %s cannot be written, or not fast enough, and its write buffer is "
                 "full: finished jobs from log index %d on are left out. Check whether the disk is "
@@ -432,15 +438,15 @@ class History:
                 waiters, self._waiters = waiters + self._waiters, []
                 self._writing, self._buffer = self._buffer, WriteBuffer()
                 self._events_writing, self._events = self._events, []
-                lacks = self._missing
-                lacks.writing, lacks.unwritten = lacks.unwritten, []
-                reached = self._index_added, lacks.complete_to
+                missing = self._missing
+                missing.writing, missing.unwritten = missing.unwritten, []
+                progress = self._index_added, missing.complete_to
             try:
-                self._write(*reached, replaying, durable=bool(waiters) or closing)
+                self._write(*progress, replaying, durable=bool(waiters) or closing)
                 error: Exception | None = None
             except Exception as caught:
                 error = caught
-                self._put_back(replaying, error)
+                self._requeue_failed_write(replaying, error)
             if error is None or closing:
                 for waiter in waiters:
                     _resolve_waiter(*waiter, error)
@@ -455,7 +461,7 @@ class History:
             return
         self._changed.wait_for(self._has_work)
         if (self._buffer.rows or self._events) and not (self._waiters or self._closing or retrying):
-            self._changed.wait_for(self._is_urgent, GATHER_SECONDS)
+            self._changed.wait_for(self._is_urgent, BATCH_WAIT_SECONDS)
 
     def _has_work(self) -> bool:
         return bool(
@@ -470,26 +476,26 @@ class History:
         return bool(self._buffer.rows >= BATCH_ROWS or self._waiters or self._closing)
 
     def _write(self, index_last: int, complete_to: int, replaying: bool, *, durable: bool) -> None:
-        events, lacks = self._events_writing, self._missing
-        if self._writing.rows or events or lacks.writing or durable:
-            ended = FinishedBatch.of(self._writing.batches)
+        events, missing = self._events_writing, self._missing
+        if self._writing.rows or events or missing.writing or durable:
+            batch = FinishedBatch.of(self._writing.batches)
             if replaying:
-                ended = self._writer_store.without_known(ended)
+                batch = self._writer_store.without_stored(batch)
             self._writer_store.write(
-                ended, index_last, durable=durable, events=events, complete_to=complete_to,
-                new_gaps=lacks.writing, also=(self.functions.write, self.worker_counts.write),
+                batch, index_last, durable=durable, events=events, complete_to=complete_to,
+                new_gaps=missing.writing, also=(self.step_journals.write, self.worker_counts.write),
             )  # fmt: skip
-            self.functions.written()
-            self.worker_counts.written()
-            self._counts["rows_written"] += sum(map(len, ended.in_turn()))
+            self.step_journals.on_committed()
+            self.worker_counts.on_committed()
+            self._counts["rows_written"] += sum(map(len, batch.in_write_order()))
             self._index_written = max(self._index_written, index_last)
-            self._writing, self._events_writing, lacks.writing = WriteBuffer(), [], []
+            self._writing, self._events_writing, missing.writing = WriteBuffer(), [], []
         if self._failing:
             self._failing = False
             self._failing_bytes = 0
             log.info("the job history %s is written again after an earlier write error", self._path)
 
-    def _put_back(self, replaying: bool, error: Exception) -> None:
+    def _requeue_failed_write(self, replaying: bool, error: Exception) -> None:
         """Returns the rows of a failed write to the buffer for the next attempt."""
         self._counts["write_errors"] += 1
         if not self._failing:
@@ -503,8 +509,8 @@ class History:
             self._replaying = self._replaying or replaying
             self._buffer = self._writing.followed_by(self._buffer)
             self._events = self._events_writing + self._events
-            lacks = self._missing
-            lacks.unwritten, lacks.writing = lacks.pending(), []
+            missing = self._missing
+            missing.unwritten, missing.writing = missing.pending(), []
             self._writing, self._events_writing = WriteBuffer(), []
 
 
@@ -529,22 +535,22 @@ def _resolve_waiter(
         loop.call_soon_threadsafe(settle)
 
 
-class PastIds:
+class StoredIds:
     """Checks in bulk which job ids the history file still holds. Use it from the event loop."""
 
     def __init__(self, readers: Readers) -> None:
         self._readers = readers
 
-    async def known(self, job_ids: Sequence[int]) -> set[int]:
+    async def existing(self, job_ids: Sequence[int]) -> set[int]:
         """Returns the ids that are in the file. Raises HistoryError."""
         found = set[int]()
         for start in range(0, len(job_ids), IDS_PER_LOOKUP):
-            some = job_ids[start : start + IDS_PER_LOOKUP]
-            found |= await self._readers.search(functools.partial(_known, job_ids=some))
+            batch = job_ids[start : start + IDS_PER_LOOKUP]
+            found |= await self._readers.search(functools.partial(_existing_ids, job_ids=batch))
         return found
 
 
-def _known(store: Store, job_ids: Sequence[int]) -> set[int]:
+def _existing_ids(store: Store, job_ids: Sequence[int]) -> set[int]:
     found = set[int]()
     sql = "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
     with store.read_transaction():
@@ -577,12 +583,12 @@ class WriteBuffer:
         return WriteBuffer(self.batches + later.batches)
 
     def find(self, job_id: int) -> FinishedJob | None:
-        found = self._all().get(job_id)
+        found = self._index_by_id().get(job_id)
         return None if found is None else record_of(found[1], found[0])
 
     def newest(self, query: Query, before_id: int) -> Iterator[FinishedJob]:
         """Yields matching rows with ids below `before_id`, newest first."""
-        by_id = self._all()
+        by_id = self._index_by_id()
         for job_id in sorted((job_id for job_id in by_id if job_id < before_id), reverse=True):
             index, finished = by_id[job_id]
             state, spec = finished.job.state, finished.job.spec_row.spec
@@ -593,7 +599,7 @@ class WriteBuffer:
         self, schedule_id: str, nominal_ms: int | None, before_id: int
     ) -> Iterator[FinishedJob]:
         """Yields a schedule's jobs with ids below `before_id`."""
-        for job_id, (index, finished) in self._all().items():
+        for job_id, (index, finished) in self._index_by_id().items():
             extra = finished.job.extra
             if (
                 extra is not None
@@ -603,7 +609,7 @@ class WriteBuffer:
             ):
                 yield record_of(finished, index)
 
-    def _all(self) -> dict[int, tuple[int, Finished]]:
+    def _index_by_id(self) -> dict[int, tuple[int, Finished]]:
         by_id = self._by_id
         for index, batch in self.batches[self._indexed :]:
             for finished in batch:
@@ -655,13 +661,13 @@ class Readers:
         """Runs one slice of a longer read in the search thread."""
         return await self._run(1, work)
 
-    async def _run(self, which: int, work: Callable[[Store], T]) -> T:
-        loop, store = asyncio.get_running_loop(), self.stores[which]
+    async def _run(self, reader_index: int, work: Callable[[Store], T]) -> T:
+        loop, store = asyncio.get_running_loop(), self.stores[reader_index]
 
         def attempt() -> Awaitable[T]:
             if self._closed:
                 raise HistoryError(f"the job history {self._path} is closed")
-            return loop.run_in_executor(self._threads[which], _locked, work, store)
+            return loop.run_in_executor(self._threads[reader_index], _locked, work, store)
 
         return await self._with_repair(attempt)
 

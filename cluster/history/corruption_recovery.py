@@ -14,7 +14,7 @@ from pathlib import Path
 
 from cluster.consensus.log.file_system_interface import FILES, write_file
 from cluster.history.record_types import HistoryDamagedError, HistoryError
-from cluster.history.schema import check, failure, set_aside, transaction
+from cluster.history.schema import check, failure, quarantine_file, transaction
 from cluster.history.sqlite_store import Store, WriteProgress
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap
@@ -35,15 +35,15 @@ def is_broken(error: HistoryError) -> bool:
     return any(text in str(error.__cause__) for text in BROKEN_FILE_ERRORS)
 
 
-def renew(
-    path: Path, readers: Sequence[Store], writer: Store, known_to: Callable[[], int], now_ms: int
+def reopen_or_replace(
+    path: Path, readers: Sequence[Store], writer: Store, last_index: Callable[[], int], now_ms: int
 ) -> WriteProgress:
-    """Reopens all connections on a readable file and returns that file's progress. `known_to`
+    """Reopens all connections on a readable file and returns that file's progress. `last_index`
     returns the last log entry whose rows may have been written. Raises HistoryError."""
     stores = (*readers, writer)  # lock order: readers before the writer
-    with ExitStack() as held:
+    with ExitStack() as locks:
         for store in stores:
-            held.enter_context(store.lock)
+            locks.enter_context(store.lock)
         for store in stores:
             store.close()
         try:
@@ -51,22 +51,22 @@ def renew(
             check(writer.db, path)
         except HistoryError as error:
             writer.close()
-            aside = set_aside(path, now_ms)
+            quarantine_path = quarantine_file(path, now_ms)
             log.error(
                 "%s; it is set aside as %s, and this node starts a new history file",
                 error,
-                aside.name,
+                quarantine_path.name,
             )
             writer.reopen()
-        _note_lost(writer, known_to(), now_ms)
+        _record_lost_range(writer, last_index(), now_ms)
         for store in readers:
             store.reopen()
         return writer.write_progress()
 
 
-def _note_lost(writer: Store, last: int, now_ms: int) -> None:
-    standing = writer.write_progress()
-    first = standing.complete_to + 1
+def _record_lost_range(writer: Store, last: int, now_ms: int) -> None:
+    progress = writer.write_progress()
+    first = progress.complete_to + 1
     if last >= first:
         log.error(
             "the history is missing the jobs that finished in log entries %d to %d; this node "
@@ -86,30 +86,30 @@ def _note_lost(writer: Store, last: int, now_ms: int) -> None:
 # deduplicated.
 
 
-def take_out(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
+def quarantine_chunk(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
     """Moves a damaged chunk to a separate file and records a gap. Raises HistoryError."""
     try:
         with transaction(db):
-            _take_out(db, path, chunk_id)
+            _quarantine_chunk(db, path, chunk_id)
     except (OSError, sqlite3.Error) as error:
         raise failure(path, "repaired", error) from error
 
 
-def _take_out(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
-    found = db.execute(
+def _quarantine_chunk(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
+    row = db.execute(
         "SELECT first_index, last_index, finished_ms, rows FROM chunk WHERE id = ?", (chunk_id,)
     ).fetchone()
-    if found is None:
+    if row is None:
         return  # the chunk is already gone
-    first, last, finished_ms, blob = found
-    aside = path.with_name(f"{path.name}.damaged-chunk-{chunk_id}")
-    write_file(FILES, aside, blob)  # sync the copy before deleting the chunk
+    first, last, finished_ms, blob = row
+    quarantine_path = path.with_name(f"{path.name}.damaged-chunk-{chunk_id}")
+    write_file(FILES, quarantine_path, blob)  # sync the copy before deleting the chunk
     gaps.add(db, [Gap(first, 0, last, finished_ms)])
     db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,))
     log.error(
         "the job history %s: chunk %d is damaged and set aside as %s; the jobs that finished in "
         "log entries %d to %d are missing until they are fetched from a peer",
-        path, chunk_id, aside.name, first, last,
+        path, chunk_id, quarantine_path.name, first, last,
     )  # fmt: skip
 
 

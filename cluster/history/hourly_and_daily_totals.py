@@ -30,7 +30,7 @@ from cluster.machine.workers.attempt_cost import PAID_MAX, Spent
 # Aggregates for retries and arrivals: how often jobs were retried and when they first became
 # due.
 
-FAILED = ("failed", "timeout")  # outcomes that count towards a job's failures
+FAILED_OUTCOMES = ("failed", "timeout")  # outcomes that count towards a job's failures
 DUE_STEP_MS = 600_000
 DUE_STEPS_MAX = 300  # the newest: two days
 
@@ -46,29 +46,29 @@ class RetryTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     def __add__(self, other: RetryTotals) -> RetryTotals:
         mine, theirs = map(msgspec.structs.astuple, (self, other))
-        return RetryTotals(*(one + another for one, another in zip(mine, theirs, strict=True)))
+        return RetryTotals(*(left + right for left, right in zip(mine, theirs, strict=True)))
 
 
-def tries_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals | None:
+def retry_totals_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals | None:
     """Returns the retry totals of these rows, or None if none was retried. Skips attempts from
     before a dead letter was replayed, which were counted with its earlier outcome."""
-    attempts, last, due_ms = map(rows.column, ("attempts", "attempt", "run_at_ms"))
+    attempts, final_attempt, due_ms = map(rows.column, ("attempts", "attempt", "run_at_ms"))
     since_ms = _previous_finish_times(rows, positions)
-    jobs = tries = busy_ms = pauses_ms = 0
-    for each in positions:
+    jobs = attempt_count = busy_ms = pauses_ms = 0
+    for position in positions:
         # Each tuple is a stored `PastAttempt`. A failed job's list includes its last attempt.
-        before = [
+        earlier_attempts = [
             (started, ended)
-            for number, _, started, ended, *_ in attempts[each]
-            if started and number != last[each] and ended > since_ms.get(each, -1)
+            for number, _, started, ended, *_ in attempts[position]
+            if started and number != final_attempt[position] and ended > since_ms.get(position, -1)
         ]
-        if before:
-            times = rows.times[each]
-            jobs, tries = jobs + times, tries + times * len(before)
-            busy_ms += times * sum(max(ended - started, 0) for started, ended in before)
-            pauses_ms += times * max(due_ms[each] - before[-1][1], 0)
-    found = RetryTotals(jobs, tries, busy_ms, pauses_ms)
-    return None if found == RetryTotals() else found
+        if earlier_attempts:
+            weight = rows.weights[position]
+            jobs, attempt_count = jobs + weight, attempt_count + weight * len(earlier_attempts)
+            busy_ms += weight * sum(max(ended - started, 0) for started, ended in earlier_attempts)
+            pauses_ms += weight * max(due_ms[position] - earlier_attempts[-1][1], 0)
+    totals = RetryTotals(jobs, attempt_count, busy_ms, pauses_ms)
+    return None if totals == RetryTotals() else totals
 
 
 def _previous_finish_times(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
@@ -76,22 +76,23 @@ def _previous_finish_times(rows: WeightedRows, positions: Sequence[int]) -> dict
     `failures`, so such a job has more failed attempts than failures, as does a restarted
     function."""
     attempts, failures = rows.column("attempts"), rows.column("failures")
-    some = [
+    replayed = [
         each
         for each in positions
         if len(attempts[each]) > failures[each]
-        and sum(outcome in FAILED for _, _, _, _, outcome, *_ in attempts[each]) > failures[each]
+        and sum(outcome in FAILED_OUTCOMES for _, _, _, _, outcome, *_ in attempts[each])
+        > failures[each]
     ]
-    if not some:
+    if not replayed:
         return {}
     ids, indexes = rows.column("job_id"), rows.column("index")
-    found = rows.earlier_ends([(ids[each], indexes[each]) for each in some])
-    return {each: found.get((ids[each], indexes[each]), -1) for each in some}
+    finish_times = rows.previous_finish_times([(ids[each], indexes[each]) for each in replayed])
+    return {each: finish_times.get((ids[each], indexes[each]), -1) for each in replayed}
 
 
-def first_due(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
+def first_due_histogram(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
     """Returns a histogram of when these jobs first became due, in buckets of DUE_STEP_MS."""
-    due_ms, times = rows.column("run_at_ms"), [rows.times[each] for each in positions]
+    due_ms, weights = rows.column("run_at_ms"), [rows.weights[each] for each in positions]
     if rows.has("attempts"):  # a retry overwrites the due time, so use the creation time
         attempts, created_ms = rows.column("attempts"), rows.column("created_ms")
         first_ms = [created_ms[each] if attempts[each] else due_ms[each] for each in positions]
@@ -99,11 +100,11 @@ def first_due(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
         first_ms = [due_ms[each] for each in positions]
     first, last = min(first_ms) // DUE_STEP_MS, max(first_ms) // DUE_STEP_MS
     if first == last:
-        return {first: sum(times)}
-    found = Counter[int]()
-    for each, jobs in zip(first_ms, times, strict=True):
-        found[each // DUE_STEP_MS] += jobs
-    return {step: found[step] for step in sorted(found)[-DUE_STEPS_MAX:]}
+        return {first: sum(weights)}
+    histogram = Counter[int]()
+    for each, jobs in zip(first_ms, weights, strict=True):
+        histogram[each // DUE_STEP_MS] += jobs
+    return {step: histogram[step] for step in sorted(histogram)[-DUE_STEPS_MAX:]}
 
 
 # -- totals of finished jobs -----------------------------------------------------------------------
@@ -112,11 +113,11 @@ HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 HOURS_KEPT = 49
 TASK_HOURS_KEPT = 15 * 24  # The totals of tasks stay longer, for scaling by the weekly pattern.
 # Tags that are not aggregated, because each workflow run and each calling function has its own.
-OWN_TAGS = ("workflow:", "\x1eby=job ")
-READ_CHUNKS = 16  # in one step
+PER_RUN_TAGS = ("workflow:", "\x1eby=job ")
+CHUNKS_PER_STEP = 16  # in one step
 CHUNKS_PER_WRITE = 64  # chunks per write; each write rewrites the affected hour and day
 SAMPLES = 64  # durations sampled per group of similar jobs
-STEPS = 4  # histogram buckets per doubling, which gives durations to within 9 %
+BUCKETS_PER_DOUBLING = 4  # histogram buckets per doubling, which gives durations to within 9 %
 COUNT_BITS = 40  # bits per histogram bucket in `spread`
 
 SCHEMA = """
@@ -132,7 +133,7 @@ CREATE TABLE IF NOT EXISTS total (
 ) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS counted (id INTEGER PRIMARY KEY);
 """
-ADDITION = "ALTER TABLE progress ADD COLUMN counted_to INTEGER NOT NULL DEFAULT 0"
+MIGRATION = "ALTER TABLE progress ADD COLUMN counted_to INTEGER NOT NULL DEFAULT 0"
 
 
 class Total(msgspec.Struct, array_like=True, gc=False):
@@ -165,8 +166,8 @@ class Total(msgspec.Struct, array_like=True, gc=False):
         self.waited_ms += other.waited_ms
         self.longest_ms = max(self.longest_ms, other.longest_ms)
         if other.spread:
-            both = int.from_bytes(self.spread, "little") + int.from_bytes(other.spread, "little")
-            self.spread = _bytes_of(both)
+            merged = int.from_bytes(self.spread, "little") + int.from_bytes(other.spread, "little")
+            self.spread = _bytes_of(merged)
         self.cpu_us += other.cpu_us
         self.memory_bytes = max(self.memory_bytes, other.memory_bytes)
         if other.spent is not None:
@@ -175,33 +176,43 @@ class Total(msgspec.Struct, array_like=True, gc=False):
         if other.tries is not None:
             self.tries = other.tries if self.tries is None else self.tries + other.tries
         if other.due is not None:
-            mine = self.due = self.due or {}
+            due_counts = self.due = self.due or {}
             for step, jobs in other.due.items():
-                mine[step] = mine.get(step, 0) + jobs
+                due_counts[step] = due_counts.get(step, 0) + jobs
 
-    def quantile_ms(self, part: float) -> float | None:
-        """Returns the run time at quantile `part`, or None if no job ran."""
-        return next(iter(self.quantiles_ms([part])), None)
+    def quantile_ms(self, quantile: float) -> float | None:
+        """Returns the run time at quantile `quantile`, or None if no job ran."""
+        return next(iter(self.quantiles_ms([quantile])), None)
 
-    def quantiles_ms(self, parts: Sequence[float]) -> list[float]:
+    def quantiles_ms(self, quantiles: Sequence[float]) -> list[float]:
         """Returns the run time at each quantile, or an empty list if no job ran."""
-        spread, size = self.spread, COUNT_BITS // 8
-        starts = range(0, len(spread), size)
-        reached = [*accumulate(int.from_bytes(spread[at : at + size], "little") for at in starts)]
-        steps = [bisect_left(reached, part * reached[-1]) for part in parts] if reached else []
-        return [min(2 ** (step / STEPS) - 1, self.longest_ms) for step in steps]
+        histogram, size = self.spread, COUNT_BITS // 8
+        starts = range(0, len(histogram), size)
+        cumulative = [
+            *accumulate(
+                int.from_bytes(histogram[offset : offset + size], "little") for offset in starts
+            )
+        ]
+        buckets = (
+            [bisect_left(cumulative, quantile * cumulative[-1]) for quantile in quantiles]
+            if cumulative
+            else []
+        )
+        return [
+            min(2 ** (bucket / BUCKETS_PER_DOUBLING) - 1, self.longest_ms) for bucket in buckets
+        ]
 
 
 def _bytes_of(number: int) -> bytes:
     return number.to_bytes((number.bit_length() + 7) // 8, "little")
 
 
-def spread_of(durations_ms: Sequence[int]) -> bytes:
+def histogram_of(durations_ms: Sequence[int]) -> bytes:
     """Returns the packed histogram of these durations, estimated from a sample if there are
     many."""
-    every = len(durations_ms) // SAMPLES + 1
-    counted = Counter(map(step_of, durations_ms[::every]))
-    return _bytes_of(sum(n * every << step * COUNT_BITS for step, n in counted.items()))
+    stride = len(durations_ms) // SAMPLES + 1
+    bucket_counts = Counter(map(histogram_bucket, durations_ms[::stride]))
+    return _bytes_of(sum(n * stride << bucket * COUNT_BITS for bucket, n in bucket_counts.items()))
 
 
 class Key(NamedTuple):
@@ -215,7 +226,7 @@ class Key(NamedTuple):
 
 
 Sums = dict[tuple[int, Key], Total]  # by the hour in which they ended
-Signed = list[tuple[int, bytes]]  # chunks with their signatures
+Signatures = list[tuple[int, bytes]]  # chunks with their signatures
 # row positions by (hour, queue, name, status)
 Groups = dict[tuple[int, str, str, str], Sequence[int]]
 
@@ -225,26 +236,31 @@ _decode_all = msgspec.msgpack.Decoder(list[Total]).decode
 _decode_names = msgspec.json.Decoder(list[tuple[str, str, str]]).decode
 
 
-def step_of(duration_ms: int) -> int:
-    return round(math.log2(duration_ms + 1) * STEPS)
+def histogram_bucket(duration_ms: int) -> int:
+    return round(math.log2(duration_ms + 1) * BUCKETS_PER_DOUBLING)
 
 
-def count(rows: WeightedRows, sums: Sums) -> None:
+def aggregate(rows: WeightedRows, sums: Sums) -> None:
     """Adds the rows to `sums`, grouped by hour, queue, task and status, and also by tag."""
     ended_ms = rows.column("finished_ms")
     if not ended_ms:
         return
     columns = [rows.column(name) for name in ("queue", "name", "status")]
-    first = min(ended_ms) // HOUR_MS
-    if first == max(ended_ms) // HOUR_MS and all(len(set(column)) == 1 for column in columns):
+    first_hour = min(ended_ms) // HOUR_MS
+    if first_hour == max(ended_ms) // HOUR_MS and all(len(set(column)) == 1 for column in columns):
         queue, name, status = (column[0] for column in columns)
-        groups: Groups = {(first, queue, name, status): range(len(ended_ms))}
+        groups: Groups = {(first_hour, queue, name, status): range(len(ended_ms))}
     else:
         groups = _grouped(ended_ms, columns)
     if rows.has("repeats"):
         repeats = rows.column("repeats")
-        groups = {key: [at for at in some if not repeats[at]] for key, some in groups.items()}
-        groups = {key: some for key, some in groups.items() if some}
+        groups = {
+            key: [row for row in group_positions if not repeats[row]]
+            for key, group_positions in groups.items()
+        }
+        groups = {
+            key: group_positions for key, group_positions in groups.items() if group_positions
+        }
     tags = rows.column("tags") if rows.has("tags") else ()
     for (hour, queue, name, status), positions in groups.items():
         total = _total(rows, ended_ms, positions)
@@ -255,47 +271,52 @@ def count(rows: WeightedRows, sums: Sums) -> None:
         tagged: dict[str, list[int]] = defaultdict(list)
         for position in positions:
             for tag in dict.fromkeys(tags[position]):
-                if not tag.startswith(OWN_TAGS):
+                if not tag.startswith(PER_RUN_TAGS):
                     tagged[tag].append(position)
-        for tag, those in tagged.items():
-            part = total if len(those) == len(positions) else _total(rows, ended_ms, those)
-            _add(sums, hour, Key("tag", tenant, tag, status), part)
+        for tag, tag_positions in tagged.items():
+            tag_total = (
+                total
+                if len(tag_positions) == len(positions)
+                else _total(rows, ended_ms, tag_positions)
+            )
+            _add(sums, hour, Key("tag", tenant, tag, status), tag_total)
 
 
 def _grouped(ended_ms: Sequence[int], columns: Sequence[Sequence[str]]) -> Groups:
     groups: dict[tuple[int, str, str, str], list[int]] = defaultdict(list)
-    for position, (at_ms, *kind) in enumerate(zip(ended_ms, *columns, strict=True)):
-        queue, name, status = kind
+    for position, (at_ms, *group_fields) in enumerate(zip(ended_ms, *columns, strict=True)):
+        queue, name, status = group_fields
         groups[at_ms // HOUR_MS, queue, name, status].append(position)
     return {**groups}
 
 
 def _add(sums: Sums, hour: int, key: Key, total: Total) -> None:
-    place = hour * HOUR_MS, key
-    if place not in sums:
-        sums[place] = Total()
-    sums[place].add(total)
+    hour_and_key = hour * HOUR_MS, key
+    if hour_and_key not in sums:
+        sums[hour_and_key] = Total()
+    sums[hour_and_key].add(total)
 
 
 def _total(rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int]) -> Total:
-    started_ms, due_ms, times = rows.column("started_ms"), rows.column("run_at_ms"), rows.times
+    started_ms, due_ms, weights = rows.column("started_ms"), rows.column("run_at_ms"), rows.weights
     if len(positions) < len(ended_ms) or not min(started_ms):
-        ran = [each for each in positions if started_ms[each]]
-        ended_ms, started_ms, due_ms, times = (
-            [column[each] for each in ran] for column in (ended_ms, started_ms, due_ms, times)
+        started_positions = [each for each in positions if started_ms[each]]
+        ended_ms, started_ms, due_ms, weights = (
+            [column[each] for each in started_positions]
+            for column in (ended_ms, started_ms, due_ms, weights)
         )
-    took_ms, waited_ms = _between(started_ms, ended_ms), _between(due_ms, started_ms)
-    busy_ms = sum(map(mul, took_ms, times))
-    tries = tries_of(rows, positions) if rows.has("attempts") else None
-    if tries is not None:
-        busy_ms += tries.busy_ms
+    durations_ms, waited_ms = _durations(started_ms, ended_ms), _durations(due_ms, started_ms)
+    busy_ms = sum(map(mul, durations_ms, weights))
+    retries = retry_totals_of(rows, positions) if rows.has("attempts") else None
+    if retries is not None:
+        busy_ms += retries.busy_ms
     total = Total(
-        sum([rows.times[each] for each in positions]), sum(times), busy_ms,
-        sum(map(mul, waited_ms, times)), max(took_ms, default=0),
-        spread_of([*chain.from_iterable(map(repeat, took_ms, times))]),
-        *(_spent(rows, positions) if rows.has("paid") else ()),
+        sum([rows.weights[each] for each in positions]), sum(weights), busy_ms,
+        sum(map(mul, waited_ms, weights)), max(durations_ms, default=0),
+        histogram_of([*chain.from_iterable(map(repeat, durations_ms, weights))]),
+        *(_cost_of(rows, positions) if rows.has("paid") else ()),
     )  # fmt: skip
-    total.tries, total.due = tries, first_due(rows, positions)
+    total.tries, total.due = retries, first_due_histogram(rows, positions)
     if rows.has("uses"):
         column = rows.column("uses")
         for _, cpu_us, memory_bytes, *_ in chain.from_iterable(column[each] for each in positions):
@@ -304,21 +325,21 @@ def _total(rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int]
     return total
 
 
-def _spent(rows: WeightedRows, positions: Sequence[int]) -> tuple[int, Spent | None]:
+def _cost_of(rows: WeightedRows, positions: Sequence[int]) -> tuple[int, Spent | None]:
     """Returns how many of these jobs have a price, and their total cost."""
     paid = rows.column("paid")
-    those = [each for each in positions if paid[each] >= 0]
-    if not those:
+    priced_positions = [each for each in positions if paid[each] >= 0]
+    if not priced_positions:
         return 0, None
     columns = (rows.column(name) if rows.has(name) else () for name in Spent.__struct_fields__)
-    sums = [sum([column[each] for each in those]) if column else 0 for column in columns]
-    return len(those), Spent(*(min(each, PAID_MAX) for each in sums))
+    sums = [sum([column[each] for each in priced_positions]) if column else 0 for column in columns]
+    return len(priced_positions), Spent(*(min(each, PAID_MAX) for each in sums))
 
 
-def _between(from_ms: Sequence[int], to_ms: Sequence[int]) -> list[int]:
+def _durations(from_ms: Sequence[int], to_ms: Sequence[int]) -> list[int]:
     """Returns pairwise durations, clamped to 0 because the clock may have been set back."""
-    found = list(map(sub, to_ms, from_ms))
-    return [max(each, 0) for each in found] if min(found, default=0) < 0 else found
+    durations = list(map(sub, to_ms, from_ms))
+    return [max(each, 0) for each in durations] if min(durations, default=0) < 0 else durations
 
 
 class TotalsAggregator:
@@ -329,75 +350,77 @@ class TotalsAggregator:
         self,
         db: sqlite3.Connection,
         read: Callable[[int], Chunk],
-        read_fresh: Callable[[int], Chunk | None] = lambda chunk_id: None,
+        read_recent: Callable[[int], Chunk | None] = lambda chunk_id: None,
     ) -> None:
-        """Sets up the totals. `db` is only read. `read` loads a chunk. `read_fresh` returns the
+        """Sets up the totals. `db` is only read. `read` loads a chunk. `read_recent` returns the
         aggregated columns of a recently written chunk, if they are still in memory."""
         self._db = db
         self._read = read
-        self._read_fresh = read_fresh
+        self._read_recent = read_recent
 
-    def steps(self) -> Iterator[tuple[int, int, Sums, Signed] | None]:
+    def steps(self) -> Iterator[tuple[int, int, Sums, Signatures] | None]:
         """Aggregates a few new chunks per step. Yields None, or a batch for `write_totals`: the
         chunk id range, its sums and its signatures."""
         (start,) = self._db.execute("SELECT counted_to FROM progress").fetchone()
         sums: Sums = {}
-        signed: Signed = []
-        last, count_of = start, 0
-        while found := self._after(last):
+        signatures: Signatures = []
+        last_id, chunk_count = start, 0
+        while batch := self._chunks_after(last_id):
             read: list[Chunk] = []
-            for chunk_id, is_counted in found:
+            for chunk_id, is_counted in batch:
                 if not is_counted:
                     with suppress(HistoryDamagedError):  # a later lookup reports the damage
-                        rows = self._read_fresh(chunk_id) or self._read(chunk_id)
-                        read.append(rows)
-                        signed += (
+                        chunk = self._read_recent(chunk_id) or self._read(chunk_id)
+                        read.append(chunk)
+                        signatures += (
                             (chunk_id, signature)
-                            for signature in (signature_of(rows),)
+                            for signature in (signature_of(chunk),)
                             if signature
                         )
-            count(WeightedRows(read, self._earlier_ends), sums)
-            last, count_of = found[-1][0], count_of + len(found)
-            if count_of < CHUNKS_PER_WRITE:
+            aggregate(WeightedRows(read, self._find_previous_finishes), sums)
+            last_id, chunk_count = batch[-1][0], chunk_count + len(batch)
+            if chunk_count < CHUNKS_PER_WRITE:
                 yield None
                 continue
-            yield start, last, sums, signed
-            start, sums, signed, count_of = last, {}, [], 0
-        if last > start:
-            yield start, last, sums, signed
+            yield start, last_id, sums, signatures
+            start, sums, signatures, chunk_count = last_id, {}, [], 0
+        if last_id > start:
+            yield start, last_id, sums, signatures
 
-    def _earlier_ends(self, ends: Ends) -> dict[tuple[int, int], int]:
+    def _find_previous_finishes(self, outcome_keys: Ends) -> dict[tuple[int, int], int]:
         """Returns the previous finish time for each (job id, log index) of a job that finished
         again."""
-        found: dict[tuple[int, int], int] = {}
-        for band, group in groupby(sorted(ends), key=lambda end: end[0] >> BAND_BITS):
-            wanted = [*group]
+        finish_times: dict[tuple[int, int], int] = {}
+        for band, group in groupby(sorted(outcome_keys), key=lambda end: end[0] >> BAND_BITS):
+            band_keys = [*group]
             chunk_ids = self._db.execute(
                 "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
                 " AND first_index < ?",
-                (band, wanted[-1][0], wanted[0][0], max(index for _, index in wanted)),
+                (band, band_keys[-1][0], band_keys[0][0], max(index for _, index in band_keys)),
             ).fetchall()
             for (chunk_id,) in chunk_ids:
                 with suppress(HistoryDamagedError):
-                    rows = self._read(chunk_id)
-                    for job_id, index in wanted:
-                        at = rows.find(job_id)
-                        if at is not None and rows.indexes[at] < index:
-                            ended_ms = rows.column("finished_ms")[at]
-                            found[job_id, index] = max(ended_ms, found.get((job_id, index), 0))
-        return found
+                    chunk = self._read(chunk_id)
+                    for job_id, index in band_keys:
+                        position = chunk.find(job_id)
+                        if position is not None and chunk.indexes[position] < index:
+                            ended_ms = chunk.column("finished_ms")[position]
+                            finish_times[job_id, index] = max(
+                                ended_ms, finish_times.get((job_id, index), 0)
+                            )
+        return finish_times
 
-    def _after(self, chunk_id: int) -> list[tuple[int, int]]:
+    def _chunks_after(self, chunk_id: int) -> list[tuple[int, int]]:
         return self._db.execute(
             "SELECT id, EXISTS (SELECT 1 FROM counted WHERE counted.id = chunk.id) FROM chunk"
             " WHERE id > ? ORDER BY id LIMIT ?",
-            (chunk_id, READ_CHUNKS),
+            (chunk_id, CHUNKS_PER_STEP),
         ).fetchall()
 
 
-def signature_of(rows: Chunk) -> bytes | None:
-    ends = rows.run_ends(GROUPING_FIELDS)
-    status, queue, name, tags = (rows.of_each(ends, each) for each in GROUPING_FIELDS)
+def signature_of(chunk: Chunk) -> bytes | None:
+    ends = chunk.run_ends(GROUPING_FIELDS)
+    status, queue, name, tags = (chunk.value_per_run(ends, each) for each in GROUPING_FIELDS)
     return search_skip_hashes.of(status, queue, name, tags)
 
 
@@ -430,17 +453,17 @@ def uncounted_ms(db: sqlite3.Connection) -> int:
     return int(ended_ms or 0)
 
 
-def forget(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int) -> None:
+def erase_tenant(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int) -> None:
     """Deletes a tenant's totals that end by `until_ms`, in the open transaction. `queues` is the
     range of its queue names. Later totals stay, because searches skip chunks by them
-    (`none_to`)."""
+    (`no_match_up_to`)."""
     db.execute(
         "DELETE FROM total WHERE queue >= ? AND queue < ? AND start_ms + span_ms <= ?",
         (*queues, until_ms),
     )
 
 
-def none_to(db: sqlite3.Connection, queue: str, name: str) -> int:
+def no_match_up_to(db: sqlite3.Connection, queue: str, name: str) -> int:
     """Returns the chunk id up to which the totals prove that no job has this queue and task, or 0.
     Most tasks use one queue, and a search for another would otherwise scan every chunk."""
     (counted_to,) = db.execute(
@@ -466,62 +489,64 @@ class EncodedTotals(NamedTuple):
         return zip(_decode_names(self.names), _decode_all(head + self.numbers), strict=True)
 
 
-def stored(
+def read_encoded(
     db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str, before_ms: int = 1 << 62
 ) -> list[EncodedTotals]:
     """Returns the encoded hourly or daily totals that overlap the time from `since_ms` to
     `before_ms`. The query returns one row per hour or day, because sqlite3 releases the GIL for
     each row and is slow to regain it."""
-    steps = db.execute(
+    buckets = db.execute(
         "SELECT start_ms, count(*), json_group_array(json_array(queue, name, status)),"
         " CAST(group_concat(numbers, '') AS BLOB) FROM total"
         " WHERE span_ms = ? AND start_ms > ? AND start_ms < ? AND kind = ? GROUP BY start_ms",
         (span_ms, since_ms - span_ms, before_ms, kind),
     )
-    return [EncodedTotals(*step) for step in steps]
+    return [EncodedTotals(*bucket) for bucket in buckets]
 
 
 def read(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> dict[Key, Total]:
     """Returns the totals since `since_ms`, added up over all buckets."""
-    return summed(chain.from_iterable(s.sums() for s in stored(db, span_ms, since_ms, kind)), kind)
+    return sum_by_key(
+        chain.from_iterable(s.sums() for s in read_encoded(db, span_ms, since_ms, kind)), kind
+    )
 
 
-def summed(parts: Iterable[tuple[tuple[str, str, str], Total]], kind: str) -> dict[Key, Total]:
+def sum_by_key(parts: Iterable[tuple[tuple[str, str, str], Total]], kind: str) -> dict[Key, Total]:
     """Adds up the output of `EncodedTotals.sums` by key."""
     sums: dict[tuple[str, str, str], list[int]] = {}
-    spent: dict[tuple[str, str, str], list[int]] = {}
-    for (queue, name, status), each in parts:
-        if each.spent is not None or each.cpu_us or each.memory_bytes:
-            used = spent.get((queue, name, status))
-            if used is None:
-                used = spent[queue, name, status] = [0] * 7
-            used[0] += each.cpu_us
-            used[1] = max(used[1], each.memory_bytes)
-            if (paid := each.spent) is not None:
-                used[2] += each.priced
-                used[3] += paid.paid
-                used[4] += paid.wasted
-                used[5] += paid.off_peak
-                used[6] += paid.preemptible
-        spread = int.from_bytes(each.spread, "little")
-        both = sums.get((queue, name, status))
-        if both is None:
+    usage_by_key: dict[tuple[str, str, str], list[int]] = {}
+    for (queue, name, status), part in parts:
+        if part.spent is not None or part.cpu_us or part.memory_bytes:
+            usage = usage_by_key.get((queue, name, status))
+            if usage is None:
+                usage = usage_by_key[queue, name, status] = [0] * 7
+            usage[0] += part.cpu_us
+            usage[1] = max(usage[1], part.memory_bytes)
+            if (paid := part.spent) is not None:
+                usage[2] += part.priced
+                usage[3] += paid.paid
+                usage[4] += paid.wasted
+                usage[5] += paid.off_peak
+                usage[6] += paid.preemptible
+        spread = int.from_bytes(part.spread, "little")
+        running = sums.get((queue, name, status))
+        if running is None:
             sums[queue, name, status] = [
-                each.jobs, each.ran, each.busy_ms, each.waited_ms, each.longest_ms, spread
+                part.jobs, part.ran, part.busy_ms, part.waited_ms, part.longest_ms, spread
             ]  # fmt: skip
             continue
-        both[0] += each.jobs
-        both[1] += each.ran
-        both[2] += each.busy_ms
-        both[3] += each.waited_ms
-        both[4] = max(both[4], each.longest_ms)
-        both[5] += spread
-    found = {Key(kind, *key): _total_of(*both) for key, both in sums.items()}
-    for names, (cpu_us, memory_bytes, priced, *amounts) in spent.items():
-        total = found[Key(kind, *names)]
+        running[0] += part.jobs
+        running[1] += part.ran
+        running[2] += part.busy_ms
+        running[3] += part.waited_ms
+        running[4] = max(running[4], part.longest_ms)
+        running[5] += spread
+    totals = {Key(kind, *key): _total_of(*running) for key, running in sums.items()}
+    for names, (cpu_us, memory_bytes, priced, *amounts) in usage_by_key.items():
+        total = totals[Key(kind, *names)]
         total.cpu_us, total.memory_bytes, total.priced = cpu_us, memory_bytes, priced
-        total.spent = Spent(*(min(each, PAID_MAX) for each in amounts)) if priced else None
-    return found
+        total.spent = Spent(*(min(part, PAID_MAX) for part in amounts)) if priced else None
+    return totals
 
 
 def _total_of(
@@ -544,7 +569,7 @@ _decode_keys = msgspec.json.Decoder(list[tuple[str, str, str, str, int]]).decode
 
 
 def write_totals(
-    db: sqlite3.Connection, counted_to: int, last_id: int, sums: Sums, signed: Signed
+    db: sqlite3.Connection, counted_to: int, last_id: int, sums: Sums, signatures: Signatures
 ) -> None:
     """Stores the sums and signatures of the chunks after `counted_to` up to `last_id`, in the open
     transaction. Does nothing if the progress marker has moved."""
@@ -554,16 +579,16 @@ def write_totals(
     if not changed.rowcount:
         return
     db.execute("DELETE FROM counted WHERE id <= ?", (last_id,))
-    search_skip_hashes.write(db, signed)
-    steps: dict[tuple[int, int], dict[Key, Total]] = defaultdict(dict)
+    search_skip_hashes.write(db, signatures)
+    buckets: dict[tuple[int, int], dict[Key, Total]] = defaultdict(dict)
     for (hour_ms, key), total in sums.items():
-        bare = msgspec.structs.replace(total, due=None)
-        steps[HOUR_MS, hour_ms][key] = total if key.kind == "task" else bare
-        day = steps[DAY_MS, hour_ms - hour_ms % DAY_MS]
-        day.setdefault(key, Total()).add(bare)
-    for (span_ms, start_ms), found in steps.items():
-        _update_bucket(db, span_ms, start_ms, found)
-    if steps:
+        without_due = msgspec.structs.replace(total, due=None)
+        buckets[HOUR_MS, hour_ms][key] = total if key.kind == "task" else without_due
+        day = buckets[DAY_MS, hour_ms - hour_ms % DAY_MS]
+        day.setdefault(key, Total()).add(without_due)
+    for (span_ms, start_ms), bucket_totals in buckets.items():
+        _update_bucket(db, span_ms, start_ms, bucket_totals)
+    if buckets:
         _expire_hours(db)
 
 
@@ -574,10 +599,10 @@ def _expire_hours(db: sqlite3.Connection) -> None:
     (last_ms,) = db.execute(
         "SELECT max(start_ms) FROM total WHERE span_ms = ?", (HOUR_MS,)
     ).fetchone()
-    tags_ms = last_ms - HOURS_KEPT * HOUR_MS
+    tag_cutoff_ms = last_ms - HOURS_KEPT * HOUR_MS
     db.execute(
         "DELETE FROM total WHERE span_ms = ? AND start_ms IN (?, ?) AND kind = 'tag'",
-        (HOUR_MS, tags_ms, tags_ms - HOUR_MS),
+        (HOUR_MS, tag_cutoff_ms, tag_cutoff_ms - HOUR_MS),
     )
     db.execute(
         "DELETE FROM total WHERE span_ms = ? AND start_ms <= ?",
@@ -586,25 +611,25 @@ def _expire_hours(db: sqlite3.Connection) -> None:
 
 
 def _update_bucket(
-    db: sqlite3.Connection, span_ms: int, start_ms: int, found: dict[Key, Total]
+    db: sqlite3.Connection, span_ms: int, start_ms: int, additions: dict[Key, Total]
 ) -> None:
-    """Adds `found` to the totals of one time bucket, with one read and one write statement."""
+    """Adds `additions` to the totals of one time bucket, with one read and one write statement."""
     texts, numbers = db.execute(
         "SELECT json_group_array(json_array(kind, queue, name, status, length(numbers))),"
         " CAST(group_concat(numbers, '') AS BLOB) FROM total WHERE span_ms = ? AND start_ms = ?",
         (span_ms, start_ms),
     ).fetchone()
-    known: dict[Key, bytes] = {}
-    at = 0
+    existing: dict[Key, bytes] = {}
+    offset = 0
     for *parts, size in _decode_keys(texts):
-        known[Key(*parts)] = numbers[at : at + size]
-        at += size
-    places = _KeyLimiter({key[:3] for key in known})
+        existing[Key(*parts)] = numbers[offset : offset + size]
+        offset += size
+    limiter = _KeyLimiter({key[:3] for key in existing})
     changed: dict[Key, Total] = {}
-    for own, total in found.items():
-        key = places.of(own)
+    for original_key, total in additions.items():
+        key = limiter.of(original_key)
         if key not in changed:
-            changed[key] = _decode(known[key]) if key in known else Total()
+            changed[key] = _decode(existing[key]) if key in existing else Total()
         changed[key].add(total)
     encoded = [_encode(total) for total in changed.values()]
     ends = accumulate(map(len, encoded), initial=1)  # SQLite counts from 1
@@ -628,12 +653,12 @@ class _KeyLimiter:
 
     def of(self, key: Key) -> Key:
         tenant = key.queue[: key.queue.find(".") + 1]
-        for each in (key, Key(key.kind, tenant, "", key.status)):
-            place = each.kind, bool(each.name)
-            if each[:3] in self._known:
-                return each
-            if self._counts[place] < NAMES_MAX:
-                self._known.add(each[:3])
-                self._counts[place] += 1
-                return each
+        for candidate in (key, Key(key.kind, tenant, "", key.status)):
+            count_key = candidate.kind, bool(candidate.name)
+            if candidate[:3] in self._known:
+                return candidate
+            if self._counts[count_key] < NAMES_MAX:
+                self._known.add(candidate[:3])
+                self._counts[count_key] += 1
+                return candidate
         return Key(key.kind, "", "", key.status)

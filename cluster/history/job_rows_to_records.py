@@ -27,19 +27,20 @@ from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from cluster.machine.workers.attempt_cost import Spent
 
 NO_EXTRA = JobExtra()
-UNKNOWN = Spent(-1)
+UNKNOWN_COST = Spent(-1)
 
 _STATES = {status: state for state, status in STATUS.items()}
 _encode = msgspec.msgpack.Encoder().encode
-_specs = msgspec.msgpack.Decoder(JobSpec)
-_needs = msgspec.msgpack.Decoder(Needs)
+_spec_decoder = msgspec.msgpack.Decoder(JobSpec)
+_needs_decoder = msgspec.msgpack.Decoder(Needs)
 
 
 class FinishedBatch:
-    """A batch of finished jobs, sorted by id, with only the latest outcome of each job. `before`
-    holds earlier outcomes of revived jobs, which lookups never return but totals count."""
+    """A batch of finished jobs, sorted by id, with only the latest outcome of each job.
+    `earlier_outcomes` holds earlier outcomes of revived jobs, which lookups never return but totals
+    count."""
 
-    before: FinishedBatch | None = None
+    earlier_outcomes: FinishedBatch | None = None
 
     def __init__(self, finished: list[Finished], indexes: list[int]) -> None:
         self.finished = finished
@@ -67,14 +68,14 @@ class FinishedBatch:
         if len(set(ids)) < len(ids):
             return self._deduplicated()
         if sorted(ids) != ids:
-            return self.only(sorted(range(len(ids)), key=ids.__getitem__))
+            return self.select(sorted(range(len(ids)), key=ids.__getitem__))
         return self
 
-    def in_turn(self) -> Iterator[FinishedBatch]:
+    def in_write_order(self) -> Iterator[FinishedBatch]:
         """Yields the batches to write, in order: first the earlier outcomes of jobs that finished
         more than once, then this batch with the latest outcomes."""
-        if self.before is not None:
-            yield from self.before.in_turn()
+        if self.earlier_outcomes is not None:
+            yield from self.earlier_outcomes.in_write_order()
         yield self
 
     def __len__(self) -> int:
@@ -84,7 +85,7 @@ class FinishedBatch:
         """Returns the log index at which each job finished."""
         return self._indexes
 
-    def only(self, positions: Sequence[int]) -> FinishedBatch:
+    def select(self, positions: Sequence[int]) -> FinishedBatch:
         return FinishedBatch(
             [self.finished[position] for position in positions],
             [self._indexes[position] for position in positions],
@@ -96,15 +97,17 @@ class FinishedBatch:
             other = latest.get(job_id)
             if other is None or self._indexes[other] <= self._indexes[position]:
                 latest[job_id] = position
-        once = self.only([latest[job_id] for job_id in sorted(latest)])
-        last = {*latest.values()}
-        earlier = [position for position in range(len(self.ids)) if position not in last]
-        once.before = self.only(earlier)._in_order()
-        return once
+        deduplicated = self.select([latest[job_id] for job_id in sorted(latest)])
+        latest_positions = {*latest.values()}
+        earlier = [
+            position for position in range(len(self.ids)) if position not in latest_positions
+        ]
+        deduplicated.earlier_outcomes = self.select(earlier)._in_order()
+        return deduplicated
 
     def runs(self) -> list[tuple[int, str, int, int]]:
         """Returns (id, schedule, nominal ms, finished ms) for each job that a schedule launched."""
-        if _has_none(self.extras):
+        if _all_none(self.extras):
             return []
         return [
             (job_id, extra.schedule_id, extra.nominal_ms, finished.finished_ms)
@@ -137,7 +140,7 @@ class FinishedBatch:
         if _have_rare_fields(finished):
             values |= _rare_columns(finished)
         extras = self.extras[start:stop]
-        if not _has_none(extras):
+        if not _all_none(extras):
             values |= _values_of_extras([extra or NO_EXTRA for extra in extras])
         return values
 
@@ -196,29 +199,29 @@ class PartitionedBatch(FinishedBatch):
     def indexes(self) -> list[int]:
         return [*chain.from_iterable(repeat(part.index, len(part.ids)) for part in self._parts)]
 
-    def only(self, positions: Sequence[int]) -> FinishedBatch:
+    def select(self, positions: Sequence[int]) -> FinishedBatch:
         parts = [part.together.each() if part.together else part.rows for part in self._parts]
-        return FinishedBatch([*chain.from_iterable(parts)], self.indexes()).only(positions)
+        return FinishedBatch([*chain.from_iterable(parts)], self.indexes()).select(positions)
 
     def runs(self) -> list[tuple[int, str, int, int]]:
         return FinishedBatch([each for part in self._parts for each in part.rows], []).runs()
 
     def values(self, start: int, stop: int) -> Values:
         parts = [*self._between(start, stop)]
-        some, indexes, times = list[Finished](), list[int](), list[int]()
+        representatives, indexes, counts = list[Finished](), list[int](), list[int]()
         # the slices may all be outside this range
         have_rows = not any(part.together for part in parts)
         for part in parts:
-            rows, each_times = part.representatives()
-            some += rows
-            times += each_times
+            rows, part_counts = part.representatives()
+            representatives += rows
+            counts += part_counts
             indexes += [part.index] * len(rows)
-        values = FinishedBatch(some, indexes).values(0, len(some))
+        values = FinishedBatch(representatives, indexes).values(0, len(representatives))
         if have_rows:
             return values
         for name, column in values.items():
             if len(column) > 1:
-                values[name] = Repeated(column, times)
+                values[name] = Repeated(column, counts)
         blobs, lengths = zip(*[part.payloads() for part in parts], strict=True)
         values["payload"] = Blobs(b"".join(blobs), [*chain.from_iterable(lengths)])
         if any(part.together and part.together.outputs for part in parts):
@@ -243,23 +246,23 @@ def _parts_of(entries: Collection[tuple[int, Sequence[Finished]]]) -> list[Batch
         return None
     parts = [part for index, entry_jobs in entries for part in _parts_of_entry(index, entry_jobs)]
     parts.sort(key=lambda part: part.ids[0])
-    last = 0
+    last_id = 0
     for part in parts:
         ids = part.ids
-        if ids[0] <= last or [*ids] != sorted(ids):
+        if ids[0] <= last_id or [*ids] != sorted(ids):
             return None
-        last = ids[-1]
-        if last - ids[0] == len(ids) - 1:  # common case: contiguous ids fit in a range
-            part.ids = range(ids[0], last + 1)
+        last_id = ids[-1]
+        if last_id - ids[0] == len(ids) - 1:  # common case: contiguous ids fit in a range
+            part.ids = range(ids[0], last_id + 1)
     return parts
 
 
 def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[BatchPart]:
-    for rows, together in (
+    for rows, lazy_run in (
         entry_jobs.segments() if isinstance(entry_jobs, Ended) else [(entry_jobs, None)]
     ):
-        if isinstance(together, EndedRun):
-            yield BatchPart(index, together.ids, (), together)
+        if isinstance(lazy_run, EndedRun):
+            yield BatchPart(index, lazy_run.ids, (), lazy_run)
         elif rows:
             if rows[0].job.id > rows[-1].job.id:  # a purge lists the newest job first
                 rows = sorted(rows, key=lambda each: each.job.id)  # noqa: PLW2901
@@ -298,7 +301,7 @@ def record_of(finished: Finished, index: int) -> FinishedJob:
         spec=spec_bytes(spec),
         needs=needs_bytes(finished.needs),
         notes=finished.notes,
-        **msgspec.structs.asdict(finished.spent or UNKNOWN),
+        **msgspec.structs.asdict(finished.spent or UNKNOWN_COST),
         uses=finished.uses,
         repeats=int(finished.is_repeat),
     )
@@ -306,7 +309,9 @@ def record_of(finished: Finished, index: int) -> FinishedJob:
 
 def finished_of(row: FinishedJob) -> Finished:
     """Converts a history record back into the state machine's form; the inverse of `record_of`."""
-    spec = _specs.decode(row.spec) if row.spec else JobSpec(row.name, row.queue, tags=row.tags)
+    spec = (
+        _spec_decoder.decode(row.spec) if row.spec else JobSpec(row.name, row.queue, tags=row.tags)
+    )
     spec_row = SpecRow(spec, QueueRow(spec.queue), (spec.queue, spec.name))
     extra = JobExtra(
         unique_key=row.unique_key,
@@ -336,24 +341,24 @@ def spent_of(row: FinishedJob) -> Spent | None:
 
 def needs_bytes(needs: Needs | KeyRow | None) -> bytes:
     if type(needs) is KeyUsage:  # fast path for the common case; same bytes as below
-        before, after = _around_value(needs.name)
-        return before + _encode(needs.value) + after
+        prefix, suffix = _needs_prefix_and_suffix(needs.name)
+        return prefix + _encode(needs.value) + suffix
     if isinstance(needs, SetRow):
         needs = Needs((), needs.keys)
     return _encode((needs.locks, needs.keys)) if isinstance(needs, Needs) else b""
 
 
 @lru_cache(maxsize=1024)
-def _around_value(key: str) -> tuple[bytes, bytes]:
+def _needs_prefix_and_suffix(key: str) -> tuple[bytes, bytes]:
     """Returns the constant prefix and suffix of the encoded `needs` field for jobs whose only limit
     key is named `key`. Only the key's value then has to be encoded for each job."""
     encoded, value = _encode(((), (((key, "", 1),), None))), _encode("")
-    at = encoded.rindex(value)
-    return encoded[:at], encoded[at + len(value) :]
+    offset = encoded.rindex(value)
+    return encoded[:offset], encoded[offset + len(value) :]
 
 
 def read_needs(needs: bytes) -> Needs | None:
-    return _needs.decode(needs) if needs else None
+    return _needs_decoder.decode(needs) if needs else None
 
 
 def _attempt(past: PastAttempt) -> Attempt:
@@ -381,19 +386,19 @@ def _collapse(values: list[Any]) -> list[Any]:
     return values[:1] if values.count(values[0]) == len(values) else values
 
 
-def _has_none(extras: list[Any]) -> bool:
+def _all_none(extras: list[Any]) -> bool:
     return extras.count(None) == len(extras)
 
 
 def _have_rare_fields(finished: list[Finished]) -> bool:
     """Returns whether any job has a rarely used field. This check takes a quarter of the time of
     building those columns."""
-    having = [
+    with_rare_fields = [
         each for each in finished
         if each.error_type or each.error_message or each.log or each.needs is not None
         or each.notes or each.spent is not None or each.uses or each.is_repeat
     ]  # fmt: skip
-    return bool(having)
+    return bool(with_rare_fields)
 
 
 def _rare_columns(finished: list[Finished]) -> Values:
@@ -409,7 +414,7 @@ def _rare_columns(finished: list[Finished]) -> Values:
     spent = [each.spent for each in finished]
     if any(each is not None for each in spent):
         for name in Spent.__struct_fields__:
-            values[name] = [getattr(each or UNKNOWN, name) for each in spent]
+            values[name] = [getattr(each or UNKNOWN_COST, name) for each in spent]
     return values
 
 
@@ -455,21 +460,21 @@ def rows_of_entry(effects: Effects, index: int) -> list[EntryRows]:
     rows.add_all([failure for _, failure in effects.jobs_dead_again])
     if len({*rows.job_ids()}) == len(rows):  # the usual case, in which lazy rows stay lazy
         return [(index, rows)] if rows else []
-    last: dict[int, Finished] = {}
+    latest: dict[int, Finished] = {}
     earlier: list[Finished] = []
-    for end in _in_order(effects):
-        if (superseded := last.get(end.job.id)) is not None:
+    for outcome in _in_order(effects):
+        if (superseded := latest.get(outcome.job.id)) is not None:
             earlier.append(superseded)
-        last[end.job.id] = end
-    return [(index - 1, earlier), (index, [*last.values()])]
+        latest[outcome.job.id] = outcome
+    return [(index - 1, earlier), (index, [*latest.values()])]
 
 
 def _in_order(effects: Effects) -> list[Finished]:
     """Returns all outcomes, ordered so that each job's final outcome comes last. Undone outcomes
     can come first: a job that does not finish again after an undo is live, and live jobs are not
     read from the history."""
-    finished, ends, start = [*effects.jobs_finished], [*effects.jobs_undone], 0
+    finished, outcomes, start = [*effects.jobs_finished], [*effects.jobs_undone], 0
     for position, failure in effects.jobs_dead_again:
-        ends += [*finished[start:position], failure]
+        outcomes += [*finished[start:position], failure]
         start = position
-    return ends + finished[start:]
+    return outcomes + finished[start:]

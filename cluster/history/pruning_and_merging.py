@@ -20,22 +20,22 @@ from cluster.clock import Clock
 from cluster.history import hourly_and_daily_totals, schedule_runs, step_journals, worker_counts
 from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.history.chunks.inserts import Inserts
+from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.chunks.merging import SPAN_MS_MAX, Merger
 from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.schema import failure, transaction
 from cluster.history.sqlite_store import Store
-from cluster.history.step_journals import KEPT_MS
+from cluster.history.step_journals import RETENTION_MS
 
 IDLE_SECONDS = 20.0  # between checks for work
-PRUNE_MS = 60_000  # between checks for expired jobs
+PRUNE_INTERVAL_MS = 60_000  # between checks for expired jobs
 PRUNE_CHUNKS_MIN, PRUNE_CHUNKS_MAX = 16, 4096  # per step; adapts to PRUNE_STEP_SECONDS
 PRUNE_STEP_SECONDS = 0.02
-PRUNE_REST = 1.0  # pause after a step, as a multiple of its duration
-MERGE_REST = 9.0
-HURRIED_REST = 3.0  # while a reader is waiting for totals
-HURRY_MS = 60_000
-SPANS_KEPT = 32  # a merged chunk spans at most 1/32 of the retention period
+PRUNE_PAUSE_FACTOR = 1.0  # pause after a step, as a multiple of its duration
+MERGE_PAUSE_FACTOR = 9.0
+FAST_PAUSE_FACTOR = 3.0  # while a reader is waiting for totals
+SPEED_UP_MS = 60_000
+SPANS_PER_RETENTION = 32  # a merged chunk spans at most 1/32 of the retention period
 
 log = logging.getLogger("quorate.history")
 
@@ -49,7 +49,7 @@ class Maintenance:
         self.reader = Store(path, cache_bytes=0)
         self._retention_ms = retention_ms
         self._clock = clock
-        span_ms = min(SPAN_MS_MAX, retention_ms // SPANS_KEPT or SPAN_MS_MAX)
+        span_ms = min(SPAN_MS_MAX, retention_ms // SPANS_PER_RETENTION or SPAN_MS_MAX)
         self.eraser = TenantEraser(self.reader, writer)
         self._merger = Merger(self.reader, writer, span_ms)
         self._merging: Iterator[None] | None = None
@@ -59,18 +59,18 @@ class Maintenance:
         self._prune_due_ms = 0
         self._prune_chunks = PRUNE_CHUNKS_MIN
         self._pruned = 0
-        self._hurries_until_ms = 0
+        self._sped_up_until_ms = 0
 
     def start(self) -> None:
         self._thread.start()
 
     def speed_up(self) -> None:
         """Shortens the pauses for a minute because a reader needs totals. Safe from any thread."""
-        self._hurries_until_ms = self._clock.monotonic_ms() + HURRY_MS
+        self._sped_up_until_ms = self._clock.monotonic_ms() + SPEED_UP_MS
 
     @property
-    def _is_hurried(self) -> bool:
-        return self._clock.monotonic_ms() < self._hurries_until_ms
+    def _is_sped_up(self) -> bool:
+        return self._clock.monotonic_ms() < self._sped_up_until_ms
 
     def close(self) -> None:
         """Stops the thread after its current step and closes its connection."""
@@ -90,7 +90,7 @@ class Maintenance:
         step's duration, or 0 if no work is left. Raises HistoryError."""
         if self._clock.monotonic_ms() >= self._prune_due_ms:
             self._prune()
-            return PRUNE_REST
+            return PRUNE_PAUSE_FACTOR
         try:
             if self._merging is None:
                 self._merging = chain(self.eraser.steps(), self._merger.steps())
@@ -101,35 +101,35 @@ class Maintenance:
         except sqlite3.Error as error:
             self._merging = None
             raise failure(self._path, "merged", error) from error
-        return HURRIED_REST if self._is_hurried else MERGE_REST
+        return FAST_PAUSE_FACTOR if self._is_sped_up else MERGE_PAUSE_FACTOR
 
     def _prune(self) -> None:
         start_s = time.monotonic()
         chunks_max = self._prune_chunks
         now_ms = self._clock.now_ms()
         before_ms = now_ms - self._retention_ms if self._retention_ms else 0
-        chunks, events = self._writer.prune(before_ms, chunks_max, now_ms - KEPT_MS)
+        chunks, events = self._writer.prune(before_ms, chunks_max, now_ms - RETENTION_MS)
         self._pruned += chunks
         if chunks < chunks_max and events < chunks_max:
-            self._prune_due_ms = self._clock.monotonic_ms() + PRUNE_MS
+            self._prune_due_ms = self._clock.monotonic_ms() + PRUNE_INTERVAL_MS
         elif time.monotonic() - start_s < PRUNE_STEP_SECONDS:
             self._prune_chunks = min(2 * chunks_max, PRUNE_CHUNKS_MAX)
         else:
             self._prune_chunks = max(chunks_max // 2, PRUNE_CHUNKS_MIN)
 
     def _run(self) -> None:
-        rest_s = IDLE_SECONDS  # do not compete with the node's startup
-        while not self._closing.wait(rest_s):
+        pause_s = IDLE_SECONDS  # do not compete with the node's startup
+        while not self._closing.wait(pause_s):
             # When hurried, measure CPU time. On a busy machine, pauses based on wall time would
             # starve the waiting reader.
-            clock = time.thread_time if self._is_hurried else time.monotonic
+            clock = time.thread_time if self._is_sped_up else time.monotonic
             start_s = clock()
-            rest_s = self._guarded_step() * (clock() - start_s) or IDLE_SECONDS
+            pause_s = self._guarded_step() * (clock() - start_s) or IDLE_SECONDS
 
     def _guarded_step(self) -> float:
         try:
             with self.reader.lock:
-                rest = self.step()
+                pause_factor = self.step()
         except HistoryError as error:
             if not self._is_failing:
                 log.warning(
@@ -140,7 +140,7 @@ class Maintenance:
             self._is_failing = True
             return 0
         self._is_failing = False
-        return rest
+        return pause_factor
 
 
 # -- tenant erasure --------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ class Maintenance:
 # day of the deletion stay, because they may include a later tenant with the same name.
 
 SEARCHED_CHUNKS = 1_024  # chunks whose labels are checked in one step
-OTHERS = "*"  # in place of a tenant: everything that does not belong to the kept tenants
+ALL_OTHER_TENANTS = "*"  # in place of a tenant: everything that does not belong to the kept tenants
 AFTER_ALL_NAMES = "\U0010ffff"
 
 
@@ -161,22 +161,23 @@ class TenantEraser:
         self._reader = reader
         self._writer = writer
         self._requests: dict[str, int] = {}  # by tenant: erase what finished up to this time
-        self._exempt: frozenset[str] = frozenset()  # the exceptions from a request for OTHERS
+        # the exceptions from a request for ALL_OTHER_TENANTS
+        self._exempt: frozenset[str] = frozenset()
 
-    def ask(self, tenant: str, until_ms: int) -> None:
+    def request(self, tenant: str, until_ms: int) -> None:
         """Requests erasure of a tenant's data up to `until_ms`. Safe to call from any thread."""
         self._requests[tenant] = until_ms
 
     def keep_only(self, tenants: Iterable[str], until_ms: int) -> None:
         """Requests erasure of all data up to `until_ms`, except that of these tenants."""
         self._exempt = frozenset(tenants)
-        self.ask(OTHERS, until_ms)
+        self.request(ALL_OTHER_TENANTS, until_ms)
 
     def steps(self) -> Iterator[None]:
         """Yields after each step until all requests are done. Call it again after an error. May
         raise HistoryError and sqlite3.Error."""
         while requests := dict(self._requests):
-            for chunk_id in self._chunks(requests):
+            for chunk_id in self._candidate_chunks(requests):
                 if chunk_id:
                     with suppress(HistoryDamagedError):  # a later lookup reports the damage
                         self._rewrite_chunk(chunk_id, requests)
@@ -188,51 +189,58 @@ class TenantEraser:
                 if self._requests[tenant] == until_ms:
                     del self._requests[tenant]
 
-    def _chunks(self, requests: Mapping[str, int]) -> Iterator[int]:
+    def _candidate_chunks(self, requests: Mapping[str, int]) -> Iterator[int]:
         """Yields the ids of chunks that may hold these tenants' jobs, and 0 after each search query
         so that the caller can pause."""
-        queues = ["" if tenant == OTHERS else f"{tenant}." for tenant in requests]
-        labels, last = json.dumps([f"\nq={beginning}" for beginning in queues]), 0
+        queues = ["" if tenant == ALL_OTHER_TENANTS else f"{tenant}." for tenant in requests]
+        labels, last_id = json.dumps([f"\nq={prefix}" for prefix in queues]), 0
         while True:
-            start = last
-            (last,) = self._reader.db.execute(
+            start = last_id
+            (last_id,) = self._reader.db.execute(
                 "SELECT ifnull(max(id), 0) FROM (SELECT id FROM chunk WHERE id > ? ORDER BY id"
                 " LIMIT ?)",
                 (start, SEARCHED_CHUNKS),
             ).fetchone()
-            if not last:
+            if not last_id:
                 return
-            found = self._reader.db.execute(
+            candidates = self._reader.db.execute(
                 "SELECT id FROM chunk WHERE id > ? AND id <= ? AND (labels IS NULL OR EXISTS"
                 " (SELECT 1 FROM json_each(?) WHERE instr(labels, value) > 0))",
-                (start, last, labels),
+                (start, last_id, labels),
             ).fetchall()
             yield 0
-            for (chunk_id,) in found:
+            for (chunk_id,) in candidates:
                 yield chunk_id
 
     def _rewrite_chunk(self, chunk_id: int, requests: Mapping[str, int]) -> None:
         """Rewrites a chunk without the jobs of the deleted tenants."""
-        rows = self._reader.chunk(chunk_id)
-        left = [*_kept_positions(rows, requests, self._exempt)]
+        chunk = self._reader.chunk(chunk_id)
+        kept_positions = [*_kept_positions(chunk, requests, self._exempt)]
         # rewriting would lose fields that a later release wrote
-        if len(left) == len(rows.ids) or not rows.has_all_fields:
+        if len(kept_positions) == len(chunk.ids) or not chunk.has_all_fields:
             return
-        values = chunk_codec.select_rows(rows, left)
-        packed = chunk_codec.compressed(chunk_codec.encode(values, len(left))) if left else None
+        values = chunk_codec.select_rows(chunk, kept_positions)
+        packed = (
+            chunk_codec.compressed(chunk_codec.encode(values, len(kept_positions)))
+            if kept_positions
+            else None
+        )
         db = self._writer.db
         with self._writer.lock, transaction(db):
-            inserts, is_counted = Inserts(db), hourly_and_daily_totals.is_counted(db, chunk_id)
-            gone = db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,)).rowcount
+            inserts, is_counted = (
+                ChunkInserter(db),
+                hourly_and_daily_totals.is_counted(db, chunk_id),
+            )
+            deleted = db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,)).rowcount
             # a chunk that was merged meanwhile is found again later
-            if gone and packed is not None:
+            if deleted and packed is not None:
                 inserts.reinsert(values, *packed, is_counted=is_counted)
             inserts.done()
 
     def _name_ranges(self, tenant: str) -> list[tuple[str, str]]:
         """Returns the half-open ranges of queue and schedule names to erase for a tenant. For
-        OTHERS, they cover all names except those of the tenants to keep."""
-        if tenant != OTHERS:
+        ALL_OTHER_TENANTS, they cover all names except those of the tenants to keep."""
+        if tenant != ALL_OTHER_TENANTS:
             return [(f"{tenant}.", f"{tenant}/")]
         bounds = ["", *sorted(each + end for each in self._exempt for end in "./"), AFTER_ALL_NAMES]
         return [*zip(bounds[::2], bounds[1::2], strict=True)]
@@ -241,24 +249,24 @@ class TenantEraser:
         """Deletes one batch of a tenant's steps or schedule records and returns True. When none are
         left, deletes its totals and worker counts and returns False."""
         with self._writer.lock, transaction(self._writer.db):
-            if step_journals.forget(self._writer.db, names, until_ms):
+            if step_journals.erase_tenant(self._writer.db, names, until_ms):
                 return True
-            if schedule_runs.forget(self._writer.db, names, until_ms):
+            if schedule_runs.erase_tenant(self._writer.db, names, until_ms):
                 return True
-            hourly_and_daily_totals.forget(self._writer.db, names, until_ms)
-            worker_counts.forget(self._writer.db, names)
+            hourly_and_daily_totals.erase_tenant(self._writer.db, names, until_ms)
+            worker_counts.erase_tenant(self._writer.db, names)
         return False
 
 
 def _kept_positions(
-    rows: Chunk, requests: Mapping[str, int], kept: frozenset[str]
+    chunk: Chunk, requests: Mapping[str, int], exempt: frozenset[str]
 ) -> Iterator[int]:
     """Yields the positions of a chunk's jobs that none of the requests to erase a tenant covers."""
-    ended = zip(rows.column("queue"), rows.column("finished_ms"), strict=True)
-    for position, (queue, finished_ms) in enumerate(ended):
+    jobs = zip(chunk.column("queue"), chunk.column("finished_ms"), strict=True)
+    for position, (queue, finished_ms) in enumerate(jobs):
         tenant, dot, _ = queue.partition(".")
-        until_ms = requests.get(tenant, -1) if dot and tenant != OTHERS else -1
-        if not (dot and tenant in kept):
-            until_ms = max(until_ms, requests.get(OTHERS, -1))
+        until_ms = requests.get(tenant, -1) if dot and tenant != ALL_OTHER_TENANTS else -1
+        if not (dot and tenant in exempt):
+            until_ms = max(until_ms, requests.get(ALL_OTHER_TENANTS, -1))
         if finished_ms > until_ms:
             yield position

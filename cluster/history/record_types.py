@@ -109,6 +109,6 @@ class Query(msgspec.Struct, frozen=True):
             and (self.queue is None or queue == self.queue)
             and (self.name is None or name == self.name)
             and (self.tag is None or self.tag in tags)
-            and (self.queues is None or self.queues.have(queue))
+            and (self.queues is None or self.queues.includes(queue))
             and (self.notes is None or self.notes.fits(notes))
         )

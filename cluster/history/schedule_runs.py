@@ -14,8 +14,8 @@ import msgspec
 from cluster.history.record_types import PastEvent
 
 SEQ_BITS = 20  # bits that number the events of one entry, which has a few thousand commands at most
-FORGOTTEN_AT_ONCE = 1_000
-EVENTS_HANDED_MAX = 2_000  # per transfer to a peer, unless a single entry has more
+ERASE_BATCH_ROWS = 1_000
+TRANSFER_EVENTS_MAX = 2_000  # per transfer to a peer, unless a single entry has more
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS run (
@@ -97,12 +97,12 @@ def events(
     db: sqlite3.Connection, schedule_id: str, before_seq: int, limit: int
 ) -> list[PastEvent]:
     """Returns a schedule's events before `before_seq`, newest first."""
-    found = db.execute(
+    rows = db.execute(
         "SELECT event FROM schedule_event WHERE schedule_id = ? AND seq < ?"
         " ORDER BY seq DESC LIMIT ?",
         (schedule_id, before_seq, limit),
     )
-    return [_decode(event) for (event,) in found]
+    return [_decode(event) for (event,) in rows]
 
 
 def index_of(event: PastEvent) -> int:
@@ -117,28 +117,31 @@ def events_between(
     `last_index` unless there are too many events."""
     sql = "SELECT event FROM schedule_event WHERE seq >= ? AND seq < ? AND at_ms >= ? ORDER BY seq"
     low, high = first_index << SEQ_BITS, (last_index + 1) << SEQ_BITS
-    found = db.execute(f"{sql} LIMIT ?", (low, high, since_ms, EVENTS_HANDED_MAX + 1)).fetchall()
-    events = [_decode(event) for (event,) in found]
-    if len(events) <= EVENTS_HANDED_MAX:
+    rows = db.execute(f"{sql} LIMIT ?", (low, high, since_ms, TRANSFER_EVENTS_MAX + 1)).fetchall()
+    events = [_decode(event) for (event,) in rows]
+    if len(events) <= TRANSFER_EVENTS_MAX:
         return last_index, events
-    reach = max(index_of(events[0]), index_of(events[-1]) - 1)
-    found = db.execute(sql, (low, (reach + 1) << SEQ_BITS, since_ms)).fetchall()
-    return reach, [_decode(event) for (event,) in found]
+    end_index = max(index_of(events[0]), index_of(events[-1]) - 1)
+    rows = db.execute(sql, (low, (end_index + 1) << SEQ_BITS, since_ms)).fetchall()
+    return end_index, [_decode(event) for (event,) in rows]
 
 
-def forget(db: sqlite3.Connection, schedules: tuple[str, str], until_ms: int) -> int:
+def erase_tenant(db: sqlite3.Connection, schedules: tuple[str, str], until_ms: int) -> int:
     """Deletes one batch of runs and events up to `until_ms` in the id range `schedules`; returns
     the count."""
-    found = (
+    select_sql = (
         "SELECT {} FROM {} WHERE schedule_id >= ? AND schedule_id < ? AND {} <= ?"
-        f" LIMIT {FORGOTTEN_AT_ONCE}"
+        f" LIMIT {ERASE_BATCH_ROWS}"
     )
     return sum(
         db.execute(
-            f"DELETE FROM {table} WHERE {key} IN ({found.format(key, table, at)})",
+            f"DELETE FROM {table} WHERE {key} IN ({select_sql.format(key, table, time_column)})",
             (*schedules, until_ms),
         ).rowcount
-        for table, key, at in (("run", "job_id", "finished_ms"), ("schedule_event", "seq", "at_ms"))
+        for table, key, time_column in (
+            ("run", "job_id", "finished_ms"),
+            ("schedule_event", "seq", "at_ms"),
+        )
     )
 
 
@@ -156,9 +159,9 @@ def prune_runs(db: sqlite3.Connection, finished_before_ms: int, chunks_max: int)
 
 def prune_events(db: sqlite3.Connection, before_ms: int, events_max: int) -> int:
     """Deletes up to `events_max` of the oldest events before `before_ms`; returns the count."""
-    found = db.execute(
+    cursor = db.execute(
         "DELETE FROM schedule_event WHERE at_ms < ? AND seq IN"
         " (SELECT seq FROM schedule_event ORDER BY seq LIMIT ?)",
         (before_ms, events_max),
     )
-    return found.rowcount
+    return cursor.rowcount

@@ -66,16 +66,16 @@ CREATE TABLE IF NOT EXISTS progress (
 
 # Migrations that earlier releases tolerate, so the schema version stays and a downgrade works. Each
 # is keyed by a (table, column) whose absence shows that it is needed.
-SYNCS = "ALTER TABLE progress ADD COLUMN syncs INTEGER NOT NULL DEFAULT 0"
-MERGED = """
+SYNCS_MIGRATION = "ALTER TABLE progress ADD COLUMN syncs INTEGER NOT NULL DEFAULT 0"
+MERGE_MIGRATION = """
 ALTER TABLE progress ADD COLUMN merged_to INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE progress ADD COLUMN packed_to INTEGER NOT NULL DEFAULT 0
 """
-ADDITIONS = {
-    ("progress", "syncs"): SYNCS,
-    ("progress", "packed_to"): MERGED,
-    ("progress", "counted_to"): hourly_and_daily_totals.ADDITION,
-    ("progress", "posted_to"): inverted_index.ADDITION,
+MIGRATIONS = {
+    ("progress", "syncs"): SYNCS_MIGRATION,
+    ("progress", "packed_to"): MERGE_MIGRATION,
+    ("progress", "counted_to"): hourly_and_daily_totals.MIGRATION,
+    ("progress", "posted_to"): inverted_index.MIGRATION,
     ("signature", "said"): "",  # a table of its own
     ("noted", "said"): "",
     ("past_function", "said"): "",
@@ -100,8 +100,8 @@ def connect(path: Path) -> sqlite3.Connection:
     try:
         (application_id,) = db.execute("PRAGMA application_id").fetchone()
         (version,) = db.execute("PRAGMA user_version").fetchone()
-        (tables,) = db.execute("SELECT count(*) FROM sqlite_schema").fetchone()
-        if tables and application_id != APPLICATION_ID:
+        (table_count,) = db.execute("SELECT count(*) FROM sqlite_schema").fetchone()
+        if table_count and application_id != APPLICATION_ID:
             raise HistoryError(
                 f"the job history {path} is another application's database: move it away"
             )
@@ -110,7 +110,7 @@ def connect(path: Path) -> sqlite3.Connection:
                 f"the job history {path} was written by a newer release (format {version}, this "
                 f"one knows {SCHEMA_VERSION}): upgrade this node or move the file away"
             )
-        if tables and _is_too_old(db, version):
+        if table_count and _is_too_old(db, version):
             raise HistoryError(
                 f"the job history {path} was written by a release before feature level 4, which "
                 "this one does not read: move it away"
@@ -118,9 +118,9 @@ def connect(path: Path) -> sqlite3.Connection:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA journal_size_limit = 67108864")
         db.execute("PRAGMA synchronous = NORMAL")
-        steps = _needed_migrations(db) if tables else []
-        if steps or not tables:
-            _migrate(db, steps)
+        migrations = _needed_migrations(db) if table_count else []
+        if migrations or not table_count:
+            _migrate(db, migrations)
         _keep_private(path)
     except sqlite3.Error as error:
         db.close()
@@ -134,10 +134,10 @@ def connect(path: Path) -> sqlite3.Connection:
 def _keep_private(path: Path) -> None:
     """Removes group and other permissions from the database and its side files, which earlier
     releases left to the umask. Files that belong to another user are left unchanged."""
-    for part in path.parent.glob(f"{path.name}*"):
+    for file in path.parent.glob(f"{path.name}*"):
         with suppress(OSError):
-            if part.stat().st_mode & 0o077:
-                part.chmod(0o600)
+            if file.stat().st_mode & 0o077:
+                file.chmod(0o600)
 
 
 def _create_private(path: Path) -> None:
@@ -193,25 +193,25 @@ def check(db: sqlite3.Connection, path: Path) -> None:
         raise HistoryDamagedError(f"the job history {path} is damaged ({verdict:.200})")
 
 
-def set_aside(path: Path, now_ms: int) -> Path:
+def quarantine_file(path: Path, now_ms: int) -> Path:
     """Renames a damaged file and its side files, so that a new file can take its place."""
-    aside = path.with_name(f"{path.name}.damaged-{now_ms}")
+    quarantine_path = path.with_name(f"{path.name}.damaged-{now_ms}")
     try:
         for suffix in ("-wal", "-shm", ""):
-            part = path.with_name(path.name + suffix)
-            if part.exists():
-                part.rename(aside.with_name(aside.name + suffix))
+            file = path.with_name(path.name + suffix)
+            if file.exists():
+                file.rename(quarantine_path.with_name(quarantine_path.name + suffix))
     except OSError as error:
         raise HistoryError(
             f"the job history {path} is damaged and cannot be moved: {error}"
         ) from error
-    return aside
+    return quarantine_path
 
 
 def failure(path: Path, verb: str, error: Exception) -> HistoryError:
     """Wraps a SQLite or decoding error in a HistoryError that says how to fix it."""
     kind = HistoryDamagedError if is_damage(error) else HistoryError
-    return kind(f"history {path} cannot be {verb} ({error}): {_fix(error)}")
+    return kind(f"history {path} cannot be {verb} ({error}): {_suggested_fix(error)}")
 
 
 def is_damage(error: Exception) -> bool:
@@ -236,15 +236,19 @@ def _is_too_old(db: sqlite3.Connection, version: int) -> bool:
 
 def _needed_migrations(db: sqlite3.Connection) -> list[str]:
     """Returns the migrations that the file needs."""
-    columns = {table: _columns(db, table) for table in {table for table, _ in ADDITIONS}}
-    return [step for (table, column), step in ADDITIONS.items() if column not in columns[table]]
+    columns = {table: _columns(db, table) for table in {table for table, _ in MIGRATIONS}}
+    return [
+        migration
+        for (table, column), migration in MIGRATIONS.items()
+        if column not in columns[table]
+    ]
 
 
-def _migrate(db: sqlite3.Connection, steps: list[str]) -> None:
+def _migrate(db: sqlite3.Connection, migrations: list[str]) -> None:
     """Applies the migrations and creates missing tables in one transaction."""
     db.executescript(
-        f"BEGIN IMMEDIATE; {';'.join([*steps, ''])} {SCHEMA} {gaps.SCHEMA} {schedule_runs.SCHEMA}"
-        f"{hourly_and_daily_totals.SCHEMA} {search_skip_hashes.SCHEMA} "
+        f"BEGIN IMMEDIATE; {';'.join([*migrations, ''])} {SCHEMA} {gaps.SCHEMA} "
+        f"{schedule_runs.SCHEMA}{hourly_and_daily_totals.SCHEMA} {search_skip_hashes.SCHEMA} "
         f"{metadata_search_index.SCHEMA} "
         f"{step_journals.SCHEMA}{worker_counts.SCHEMA}"
         f"{inverted_index.SCHEMA}"
@@ -253,7 +257,7 @@ def _migrate(db: sqlite3.Connection, steps: list[str]) -> None:
     )
 
 
-def _fix(error: Exception) -> str:
+def _suggested_fix(error: Exception) -> str:
     text = str(error)
     if "full" in text or "disk I/O" in text:
         return "free space on its disk or check the disk"

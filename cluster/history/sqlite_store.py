@@ -39,7 +39,7 @@ from cluster.history.chunks.inserts import (
     BAND_BITS,
     OTHER_STATUS_BIT,
     STATUS_BITS,
-    Inserts,
+    ChunkInserter,
     RecentChunks,
 )
 from cluster.history.job_rows_to_records import FinishedBatch
@@ -50,7 +50,7 @@ from cluster.history.record_types import (
     PastEvent,
     Query,
 )
-from cluster.history.schema import check, connect, failure, set_aside, transaction
+from cluster.history.schema import check, connect, failure, quarantine_file, transaction
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap
 from cluster.machine.durable.step_journal import Function
@@ -61,7 +61,7 @@ CACHE_BYTES = 32 << 20
 CHUNKS_PER_PAGE = 8192
 PAGE_SECONDS = 0.05
 QUEUES_MAX = 20  # with more queues in a filter, chunks are not skipped by queue
-SIGNED = "chunk LEFT JOIN signature ON signature.id = chunk.id"
+CHUNKS_WITH_SIGNATURES = "chunk LEFT JOIN signature ON signature.id = chunk.id"
 
 log = logging.getLogger("quorate.history")
 
@@ -81,10 +81,10 @@ class _SearchPlan(NamedTuple):
     """A compiled search: a SQL condition for candidate chunks with its arguments, the terms for the
     inverted index, and the chunk id up to which no chunk can match."""
 
-    fits: str
+    condition: str
     arguments: list[Any]
     terms: list[inverted_index.Terms]
-    none_to: int
+    no_match_up_to: int
 
 
 class Store:
@@ -96,10 +96,10 @@ class Store:
         self._db = connect(path)
         self.lock = threading.RLock()
         self._chunks = ChunkCache(cache_bytes)
-        self.fresh = RecentChunks()
+        self.recent_chunks = RecentChunks()
 
     @classmethod
-    def repaired(cls, path: Path, now_ms: int) -> Self:
+    def open_or_replace(cls, path: Path, now_ms: int) -> Self:
         """Opens the file, replacing it with an empty one if it is corrupt. The log and the peers
         restore the content, and anything that they cannot restore remains a gap."""
         try:
@@ -111,11 +111,11 @@ class Store:
                 raise
             return store
         except HistoryDamagedError as error:
-            aside = set_aside(path, now_ms)
+            quarantine_path = quarantine_file(path, now_ms)
             log.error(
                 "%s; it is set aside as %s, and this node starts a new history file",
                 error,
-                aside.name,
+                quarantine_path.name,
             )
             return cls(path)
 
@@ -154,7 +154,7 @@ class Store:
 
     def write(
         self,
-        ended: FinishedBatch,
+        batch: FinishedBatch,
         index_last: int,
         *,
         durable: bool,
@@ -169,41 +169,43 @@ class Store:
         """
         try:
             with self.lock, transaction(self._db, durable=durable):
-                inserts = Inserts(self._db)
-                for each in ended.in_turn():
-                    for start, stop in _bands(each.ids):
-                        inserts.ended(each, start, stop)
-                    schedule_runs.write(self._db, each.runs(), ())
+                inserts = ChunkInserter(self._db)
+                for part in batch.in_write_order():
+                    for start, stop in _bands(part.ids):
+                        inserts.ended(part, start, stop)
+                    schedule_runs.write(self._db, part.runs(), ())
                 schedule_runs.write(self._db, (), events)
                 if new_gaps:
                     gaps.add(self._db, new_gaps)
-                for add in also:
-                    add(self._db)
+                for extra_write in also:
+                    extra_write(self._db)
                 inserts.done(index_last, complete_to)
-            self.fresh.add(inserts.fresh)
+            self.recent_chunks.add(inserts.recent_chunks)
         except sqlite3.Error as error:
             raise failure(self._path, "written", error) from error
 
-    def without_known(self, ended: FinishedBatch) -> FinishedBatch:
+    def without_stored(self, batch: FinishedBatch) -> FinishedBatch:
         """Returns the batch without jobs that the file already holds at the same or a later
         index."""
-        fresh: list[int] = []
-        indexes = ended.indexes()
-        for start, stop in _bands(ended.ids):
-            known: dict[int, int] = {}
+        new_positions: list[int] = []
+        indexes = batch.indexes()
+        for start, stop in _bands(batch.ids):
+            stored_indexes: dict[int, int] = {}
             with self.lock:
-                found = list(self._readable(ended.ids[start] >> BAND_BITS))
-            for rows in found:
-                for job_id, index in zip(rows.ids, rows.indexes, strict=True):
-                    known[job_id] = max(index, known.get(job_id, 0))
-            fresh += [
+                chunks = list(self._readable_chunks(batch.ids[start] >> BAND_BITS))
+            for chunk in chunks:
+                for job_id, index in zip(chunk.ids, chunk.indexes, strict=True):
+                    stored_indexes[job_id] = max(index, stored_indexes.get(job_id, 0))
+            new_positions += [
                 position
                 for position in range(start, stop)
-                if known.get(ended.ids[position], -1) < indexes[position]
+                if stored_indexes.get(batch.ids[position], -1) < indexes[position]
             ]
-        left = ended.only(fresh)
-        left.before = None if ended.before is None else self.without_known(ended.before)
-        return left
+        remaining = batch.select(new_positions)
+        remaining.earlier_outcomes = (
+            None if batch.earlier_outcomes is None else self.without_stored(batch.earlier_outcomes)
+        )
+        return remaining
 
     def find(self, job_id: int) -> FinishedJob | None:
         """Returns the latest row of one job."""
@@ -222,66 +224,71 @@ class Store:
         The search is limited in chunks and time, so a page before the end may be short or empty.
         """
         found: list[FinishedJob] = []
-        end_s = time.monotonic() + PAGE_SECONDS
+        deadline_s = time.monotonic() + PAGE_SECONDS
         with self.read_transaction(), contextlib.ExitStack() as stack:
-            wanted = self._plan_search(query)
-            bottom, bands = self._bands(wanted, (before_id - 1) >> BAND_BITS)
+            plan = self._plan_search(query)
+            min_band, bands = self._candidate_bands(plan, (before_id - 1) >> BAND_BITS)
             for band in stack.enter_context(contextlib.closing(bands)):
-                outlines = self._read(
-                    f"SELECT chunk.id, first_id, last_id, last_index, {wanted.fits} FROM {SIGNED}"
+                outline_rows = self._read(
+                    f"SELECT chunk.id, first_id, last_id, last_index, {plan.condition} FROM "
+                    f"{CHUNKS_WITH_SIGNATURES}"
                     " WHERE band = ? AND first_id < ? ORDER BY last_id DESC",
-                    (*wanted.arguments, band, before_id),
+                    (*plan.arguments, band, before_id),
                 )
-                outlined = [ChunkOutline(*outline) for outline in outlines]
-                for rows, position in merge_newest_first(outlined, self.chunk, query, before_id):
-                    found.append(self._row(rows, position))
+                chunk_outlines = [ChunkOutline(*outline) for outline in outline_rows]
+                for chunk, position in merge_newest_first(
+                    chunk_outlines, self.chunk, query, before_id
+                ):
+                    found.append(self._row(chunk, position))
                     if len(found) == limit:
                         return found, found[-1].job_id
-                if time.monotonic() > end_s:
+                if time.monotonic() > deadline_s:
                     return found, band << BAND_BITS
-        return found, (bottom << BAND_BITS if bottom else None)
+        return found, (min_band << BAND_BITS if min_band else None)
 
     def _plan_search(self, query: Query) -> _SearchPlan:
-        fits, arguments = _condition(query)
-        none_to = 0
+        condition, arguments = _condition(query)
+        no_match_up_to = 0
         if query.queue is not None and query.name is not None:
-            none_to = hourly_and_daily_totals.none_to(self._db, query.queue, query.name)
-            fits += f" AND chunk.id > {none_to}"
-        return _SearchPlan(fits, arguments, inverted_index.query_terms(query), none_to)
+            no_match_up_to = hourly_and_daily_totals.no_match_up_to(
+                self._db, query.queue, query.name
+            )
+            condition += f" AND chunk.id > {no_match_up_to}"
+        return _SearchPlan(condition, arguments, inverted_index.query_terms(query), no_match_up_to)
 
-    def _bands(self, wanted: _SearchPlan, top: int) -> tuple[int, Generator[int]]:
-        """Finds the bands (ranges of 4096 job ids) that may have matches for a search, from `top`
-        downwards. Returns the lowest band that was searched (0 if all were), and the bands
-        found."""
-        ((posted_to, beyond),) = self._read(
+    def _candidate_bands(self, plan: _SearchPlan, max_band: int) -> tuple[int, Generator[int]]:
+        """Finds the bands (ranges of 4096 job ids) that may have matches for a search, from
+        `max_band` downwards. Returns the lowest band that was searched (0 if all were), and the
+        bands found."""
+        ((posted_to, overflow_id),) = self._read(
             "SELECT posted_to, (SELECT id FROM chunk WHERE id > posted_to LIMIT 1 OFFSET ?)"
             " FROM progress",
             (CHUNKS_PER_PAGE,),
         )
-        if wanted.terms and beyond is None:
-            posted = (
-                inverted_index.bands(self._db, wanted.terms, top)
-                if wanted.none_to < posted_to
+        if plan.terms and overflow_id is None:
+            indexed_bands = (
+                inverted_index.bands(self._db, plan.terms, max_band)
+                if plan.no_match_up_to < posted_to
                 else ()
             )
-            others = self._read(
-                f"SELECT DISTINCT band FROM {SIGNED} WHERE chunk.id > ? AND +band <= ?"
-                f" AND {wanted.fits} ORDER BY +band DESC",
-                (posted_to, top, *wanted.arguments),
+            unindexed_bands = self._read(
+                f"SELECT DISTINCT band FROM {CHUNKS_WITH_SIGNATURES} WHERE chunk.id > ? AND +band "
+                f"<= ? AND {plan.condition} ORDER BY +band DESC",
+                (posted_to, max_band, *plan.arguments),
             )
-            return 0, _merge_bands(posted, others)
+            return 0, _merge_bands(indexed_bands, unindexed_bands)
         below = self._read(
             "SELECT band FROM chunk WHERE band <= ? ORDER BY band DESC LIMIT 1 OFFSET ?",
-            (top, CHUNKS_PER_PAGE),
+            (max_band, CHUNKS_PER_PAGE),
         )
-        bottom = below[0][0] if below else 0
+        min_band = below[0][0] if below else 0
         # Iterate lazily, because rare matches can be thousands of chunks apart.
         bands = self._db.execute(
-            f"SELECT DISTINCT band FROM {SIGNED} WHERE band BETWEEN ? AND ? AND {wanted.fits}"
-            " ORDER BY band DESC",
-            (bottom, top, *wanted.arguments),
+            f"SELECT DISTINCT band FROM {CHUNKS_WITH_SIGNATURES} WHERE band BETWEEN ? AND ? AND "
+            f"{plan.condition} ORDER BY band DESC",
+            (min_band, max_band, *plan.arguments),
         )
-        return bottom, _merge_bands((), bands)
+        return min_band, _merge_bands((), bands)
 
     def runs(
         self, schedule_id: str, nominal_ms: int | None, before_id: int, limit: int
@@ -312,7 +319,7 @@ class Store:
         except (sqlite3.Error, msgspec.MsgspecError) as error:
             raise failure(self._path, "read", error) from error
 
-    def function(self, job_id: int) -> Function | None:
+    def step_journal(self, job_id: int) -> Function | None:
         """Returns the step journal of a finished durable function, if it is stored."""
         try:
             return step_journals.read(self._db, job_id)
@@ -367,18 +374,18 @@ class Store:
     def reopen(self) -> None:
         """Reconnects after `close`, to the file that is now at the path."""
         self._chunks.clear()
-        self.fresh.clear()
+        self.recent_chunks.clear()
         self._db = connect(self._path)
 
-    def _readable(self, band: int) -> Iterator[Chunk]:
+    def _readable_chunks(self, band: int) -> Iterator[Chunk]:
         """Yields the chunks of a band, skipping damaged ones. A later lookup reports the damage."""
         for (chunk_id,) in self._read("SELECT id FROM chunk WHERE band = ?", (band,)):
             with contextlib.suppress(HistoryDamagedError):
                 yield self.chunk(chunk_id)
 
-    def _row(self, rows: Chunk, position: int) -> FinishedJob:
+    def _row(self, chunk: Chunk, position: int) -> FinishedJob:
         try:
-            return rows.row(position)
+            return chunk.row(position)
         except msgspec.MsgspecError as error:
             raise failure(self._path, "decoded", error) from error
 
@@ -390,18 +397,18 @@ class Store:
         blobs = self._read("SELECT form, rows, sum FROM chunk WHERE id = ?", (chunk_id,))
         if not blobs:
             return Chunk.empty()
-        form, blob, expected = blobs[0]
+        format_code, blob, checksum = blobs[0]
         try:
-            if zlib.crc32(blob) != expected:
+            if zlib.crc32(blob) != checksum:
                 raise ValueError(f"the history's chunk {chunk_id} has a wrong checksum")
-            rows = Chunk.decode(form, blob)
+            decoded = Chunk.decode(format_code, blob)
         except (zlib.error, msgspec.MsgspecError, ValueError) as error:
             damage = failure(self._path, "decoded", error)
             if isinstance(damage, HistoryDamagedError):
                 damage.chunk_id = chunk_id
             raise damage from error
-        self._chunks.put(chunk_id, rows)
-        return rows
+        self._chunks.put(chunk_id, decoded)
+        return decoded
 
     def _read(self, sql: str, arguments: Sequence[Any] = ()) -> list[Any]:
         try:
@@ -420,23 +427,23 @@ def _bands(ids: Sequence[int]) -> Iterator[tuple[int, int]]:
         start = stop
 
 
-def _merge_bands(posted: Iterable[int], rows: Iterable[tuple[int]]) -> Generator[int]:
+def _merge_bands(indexed_bands: Iterable[int], rows: Iterable[tuple[int]]) -> Generator[int]:
     """Merges two descending sequences of bands and drops duplicates."""
-    last = -1
-    for band in heapq.merge(posted, (band for (band,) in rows), reverse=True):
-        if band != last:
+    previous = -1
+    for band in heapq.merge(indexed_bands, (band for (band,) in rows), reverse=True):
+        if band != previous:
             yield band
-        last = band
+        previous = band
 
 
 def _latest(chunks: Sequence[Chunk], job_id: int) -> tuple[Chunk, int] | None:
     """Returns the chunk and position of a job's latest row."""
     latest: tuple[Chunk, int] | None = None
     index = -1
-    for rows in chunks:
-        position = rows.find(job_id)
-        if position is not None and rows.indexes[position] > index:
-            latest, index = (rows, position), rows.indexes[position]
+    for chunk in chunks:
+        position = chunk.find(job_id)
+        if position is not None and chunk.indexes[position] > index:
+            latest, index = (chunk, position), chunk.indexes[position]
     return latest
 
 
@@ -451,36 +458,36 @@ def _condition(query: Query) -> tuple[str, list[Any]]:
         if value is not None:
             labels.append("(labels IS NULL OR instr(labels, ?) > 0)")
             arguments.append(f"\n{kind}={value}\n")
-    signed = " AND ".join(["1", *["instr(said, ?) > 0"] * len(signature_terms)])
-    fits, arguments = (
-        f"iif(said IS NULL, {' AND '.join(labels)}, {signed})",
+    signature_sql = " AND ".join(["1", *["instr(said, ?) > 0"] * len(signature_terms)])
+    condition, arguments = (
+        f"iif(said IS NULL, {' AND '.join(labels)}, {signature_sql})",
         arguments + signature_terms,
     )
     if query.notes is not None:
-        has_them, terms = metadata_search_index.condition(query.notes)
-        fits, arguments = f"({has_them} AND {fits})", [*terms, *arguments]
-    if query.queues is None or len(named := _labels_of(query.queues)) > QUEUES_MAX:
-        return fits, arguments
-    some = " OR ".join(["labels IS NULL", *["instr(labels, ?) > 0"] * len(named)])
-    return f"({fits} AND ({some}))", arguments + named
+        notes_sql, terms = metadata_search_index.condition(query.notes)
+        condition, arguments = f"({notes_sql} AND {condition})", [*terms, *arguments]
+    if query.queues is None or len(queue_labels := _labels_of(query.queues)) > QUEUES_MAX:
+        return condition, arguments
+    queues_sql = " OR ".join(["labels IS NULL", *["instr(labels, ?) > 0"] * len(queue_labels)])
+    return f"({condition} AND ({queues_sql}))", arguments + queue_labels
 
 
 def _labels_of(queues: QueueSet) -> list[str]:
     """Returns the substrings to look for in a chunk's summary text to find jobs of these queues.
     Every chunk with such a job contains at least one of them."""
-    named = [f"\nq={queue}\n" for queue in sorted(queues.names)]
-    return named + [f"\nq={beginning}" for beginning in queues.beginnings]
+    exact = [f"\nq={queue}\n" for queue in sorted(queues.names)]
+    return exact + [f"\nq={prefix}" for prefix in queues.beginnings]
 
 
 class ChunkOutline(NamedTuple):
-    """A chunk's metadata, available without decoding it. `fits` means that it may match the
+    """A chunk's metadata, available without decoding it. `may_match` means that it may match the
     query."""
 
     chunk_id: int
     first_id: int
     last_id: int
     last_index: int
-    fits: bool
+    may_match: bool
 
 
 def merge_newest_first(
@@ -494,61 +501,63 @@ def merge_newest_first(
     them, and only the later row counts. A chunk is read when the merge reaches its highest id. A
     chunk that cannot match the query is read only if it might supersede a matching row.
     """
-    reaching: list[ChunkOutline] = []  # chunks that may hold the current job
+    overlapping: list[ChunkOutline] = []  # chunks that may hold the current job
     # heap of each candidate chunk's next row
     heads: list[tuple[int, int, int, Chunk, Iterator[int]]] = []
     # Pin decoded chunks while their id range covers the current job. Each is checked for every job,
     # and together they may exceed the cache.
-    held: dict[int, Chunk] = {}
+    pinned: dict[int, Chunk] = {}
 
     def once(chunk_id: int) -> Chunk:
-        if chunk_id not in held:
-            held[chunk_id] = read(chunk_id)
-        return held[chunk_id]
+        if chunk_id not in pinned:
+            pinned[chunk_id] = read(chunk_id)
+        return pinned[chunk_id]
 
-    place = 0
+    next_outline = 0
     while True:
-        while place < len(outlines) and not (heads and outlines[place].last_id < -heads[0][0]):
-            outline = outlines[place]
-            place += 1
-            reaching.append(outline)
-            if outline.fits:
-                rows = once(outline.chunk_id)
-                _push(heads, place, rows, iter(reversed(rows.matching(query, before_id))))
+        while next_outline < len(outlines) and not (
+            heads and outlines[next_outline].last_id < -heads[0][0]
+        ):
+            outline = outlines[next_outline]
+            next_outline += 1
+            overlapping.append(outline)
+            if outline.may_match:
+                chunk = once(outline.chunk_id)
+                _push(heads, next_outline, chunk, iter(reversed(chunk.matching(query, before_id))))
         if not heads:
             return
-        job_id, index, number, rows, left = heapq.heappop(heads)
-        position = rows.find(-job_id)
-        _push(heads, number, rows, left)
-        if passed := [each for each in reaching if each.first_id > -job_id]:
-            reaching = [each for each in reaching if each.first_id <= -job_id]
+        job_id, index, number, chunk, positions = heapq.heappop(heads)
+        position = chunk.find(-job_id)
+        _push(heads, number, chunk, positions)
+        if passed := [each for each in overlapping if each.first_id > -job_id]:
+            overlapping = [each for each in overlapping if each.first_id <= -job_id]
             for each in passed:
-                held.pop(each.chunk_id, None)
-        if position is not None and not _is_replaced(-job_id, -index, reaching, once):
-            yield rows, position
+                pinned.pop(each.chunk_id, None)
+        if position is not None and not _is_superseded(-job_id, -index, overlapping, once):
+            yield chunk, position
 
 
 def _push(
     heads: list[tuple[int, int, int, Chunk, Iterator[int]]],
     number: int,
-    rows: Chunk,
+    chunk: Chunk,
     positions: Iterator[int],
 ) -> None:
     position = next(positions, None)
     if position is not None:
-        row = (-rows.ids[position], -rows.indexes[position], number, rows, positions)
+        row = (-chunk.ids[position], -chunk.indexes[position], number, chunk, positions)
         heapq.heappush(heads, row)
 
 
-def _is_replaced(
-    job_id: int, index: int, reaching: Sequence[ChunkOutline], read: Callable[[int], Chunk]
+def _is_superseded(
+    job_id: int, index: int, overlapping: Sequence[ChunkOutline], read: Callable[[int], Chunk]
 ) -> bool:
     """Returns whether the job finished again after log entry `index`."""
-    for outline in reaching:
+    for outline in overlapping:
         if outline.last_index > index:
-            rows = read(outline.chunk_id)
-            position = rows.find(job_id)
-            if position is not None and rows.indexes[position] > index:
+            chunk = read(outline.chunk_id)
+            position = chunk.find(job_id)
+            if position is not None and chunk.indexes[position] > index:
                 return True
     return False
 

@@ -24,11 +24,11 @@ from cluster.machine.tables import Job
 if TYPE_CHECKING:
     from cluster.history.background_writer import Readers
 
-KEPT_MS = 3 * 86_400_000
+RETENTION_MS = 3 * 86_400_000
 WAITING_BYTES_MAX = 128 << 20  # limit of the write buffer
-FORGOTTEN_AT_ONCE = 1_000
+ERASE_BATCH_ROWS = 1_000
 PAGE_ROWS, PAGE_BYTES = 2_000, 4 << 20  # read at a time for a backup
-PACKING = 1  # zlib level; the data is mostly text, and some is encrypted
+COMPRESSION_LEVEL = 1  # zlib level; the data is mostly text, and some is encrypted
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS past_function (
@@ -41,7 +41,7 @@ CREATE INDEX IF NOT EXISTS past_function_finished ON past_function (finished_ms)
 """
 
 _COLUMNS = "job_id, queue, finished_ms, said"
-_LISTED = "(SELECT value FROM json_each(?))"
+_ID_LIST_SQL = "(SELECT value FROM json_each(?))"
 
 _decode = msgspec.msgpack.Decoder(Function).decode
 
@@ -57,7 +57,9 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @classmethod
     def of(cls, job_id: int, queue: str, finished_ms: int, function: Function) -> StoredSteps:
-        return cls(job_id, queue, finished_ms, compress(encode_with_values(function), PACKING))
+        return cls(
+            job_id, queue, finished_ms, compress(encode_with_values(function), COMPRESSION_LEVEL)
+        )
 
     def function(self) -> Function:
         """Decodes the step journal. Raises zlib.error or MsgspecError if the row is damaged."""
@@ -66,52 +68,52 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 class StepJournalHistory:
     """Buffers and looks up the step journals of finished jobs. The event loop calls `add` and
-    `find`; the writer thread calls `write` and `written`."""
+    `find`; the writer thread calls `write` and `on_committed`."""
 
     def __init__(self, readers: Readers) -> None:
         self._readers = readers
         self._lock = threading.Lock()  # guards the attributes below
-        self._waiting: dict[int, tuple[str, int, Function]] = {}
+        self._buffer: dict[int, tuple[str, int, Function]] = {}
         self._writing: list[tuple[int, Function]] = []
         self._bytes = 0
 
-    def add(self, ended: Iterable[tuple[Job, Function]], now_ms: int) -> None:
+    def add(self, finished: Iterable[tuple[Job, Function]], now_ms: int) -> None:
         """Buffers step journals, dropping those that do not fit. Never blocks and never raises."""
         with self._lock:
-            for job, function in ended:
-                if (earlier := self._waiting.pop(job.id, None)) is not None:  # it ended again
+            for job, function in finished:
+                if (earlier := self._buffer.pop(job.id, None)) is not None:  # it ended again
                     self._bytes -= earlier[2].size
                 if self._bytes + function.size <= WAITING_BYTES_MAX:
-                    self._waiting[job.id] = job.spec_row.spec.queue, now_ms, function
+                    self._buffer[job.id] = job.spec_row.spec.queue, now_ms, function
                     self._bytes += function.size
 
     async def find(self, job_id: int) -> Function | None:
         """Returns a job's step journal; None if it had none or it was pruned. Raises
         HistoryError."""
         with self._lock:
-            waiting = self._waiting.get(job_id)
-        if waiting is not None:
-            return waiting[2]
-        return await self._readers.look_up(lambda store: store.function(job_id))
+            buffered = self._buffer.get(job_id)
+        if buffered is not None:
+            return buffered[2]
+        return await self._readers.look_up(lambda store: store.step_journal(job_id))
 
     def write(self, db: sqlite3.Connection) -> None:
         """Writes the buffered journals in the open transaction."""
         with self._lock:
-            rows = [*self._waiting.items()]
+            rows = [*self._buffer.items()]
         self._writing = [(job_id, function) for job_id, (_, _, function) in rows]
-        for job_id, waiting in rows:
+        for job_id, buffered in rows:
             db.execute(
                 "INSERT OR REPLACE INTO past_function VALUES (?, ?, ?, ?)",
-                astuple(StoredSteps.of(job_id, *waiting)),
+                astuple(StoredSteps.of(job_id, *buffered)),
             )
 
-    def written(self) -> None:
+    def on_committed(self) -> None:
         """Drops the journals that `write` wrote, after the transaction has committed."""
         with self._lock:
             for job_id, function in self._writing:
-                waiting = self._waiting.get(job_id)
-                if waiting is not None and waiting[2] is function:
-                    self._bytes -= self._waiting.pop(job_id)[2].size
+                buffered = self._buffer.get(job_id)
+                if buffered is not None and buffered[2] is function:
+                    self._bytes -= self._buffer.pop(job_id)[2].size
             self._writing = []
 
 
@@ -124,13 +126,13 @@ def read(db: sqlite3.Connection, job_id: int) -> Function | None:
 
 def sizes(db: sqlite3.Connection, job_ids: Sequence[int]) -> dict[int, int]:
     """Returns the stored size in bytes for each of these jobs that has steps."""
-    sql = f"SELECT job_id, length(said) FROM past_function WHERE job_id IN {_LISTED}"
+    sql = f"SELECT job_id, length(said) FROM past_function WHERE job_id IN {_ID_LIST_SQL}"
     return dict(db.execute(sql, (json.dumps(job_ids),)))
 
 
-def stored(db: sqlite3.Connection, job_ids: Sequence[int]) -> list[StoredSteps]:
+def read_stored(db: sqlite3.Connection, job_ids: Sequence[int]) -> list[StoredSteps]:
     """Returns the stored row for each of these jobs that has steps."""
-    sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id IN {_LISTED}"
+    sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id IN {_ID_LIST_SQL}"
     return [StoredSteps(*row) for row in db.execute(sql, (json.dumps(job_ids),))]
 
 
@@ -147,7 +149,7 @@ def page(db: sqlite3.Connection, after_id: int) -> list[StoredSteps]:
     return found
 
 
-def take(db: sqlite3.Connection, rows: Iterable[StoredSteps]) -> None:
+def import_rows(db: sqlite3.Connection, rows: Iterable[StoredSteps]) -> None:
     """Adds rows from another history in the open transaction, unless a newer row exists."""
     db.executemany(
         "INSERT INTO past_function VALUES (?, ?, ?, ?) ON CONFLICT (job_id) DO UPDATE SET"
@@ -157,20 +159,21 @@ def take(db: sqlite3.Connection, rows: Iterable[StoredSteps]) -> None:
     )
 
 
-def prune(db: sqlite3.Connection, before_ms: int, most: int) -> int:
-    """Deletes up to `most` journals of jobs that finished before `before_ms`; returns the count."""
+def prune(db: sqlite3.Connection, before_ms: int, limit: int) -> int:
+    """Deletes up to `limit` journals of jobs that finished before `before_ms`; returns the
+    count."""
     return db.execute(
         "DELETE FROM past_function WHERE job_id IN (SELECT job_id FROM past_function"
         " WHERE finished_ms < ? ORDER BY finished_ms LIMIT ?)",
-        (before_ms, most),
+        (before_ms, limit),
     ).rowcount
 
 
-def forget(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int) -> int:
+def erase_tenant(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int) -> int:
     """Deletes one batch of journals of jobs that finished by `until_ms` in the queue name range
     `queues`; returns the count."""
     return db.execute(
         "DELETE FROM past_function WHERE job_id IN (SELECT job_id FROM past_function"
         " WHERE queue >= ? AND queue < ? AND finished_ms <= ? LIMIT ?)",
-        (*queues, until_ms, FORGOTTEN_AT_ONCE),
+        (*queues, until_ms, ERASE_BATCH_ROWS),
     ).rowcount

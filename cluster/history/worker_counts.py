@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import msgspec
 
-KEPT_MS = 3 * 86_400_000
+RETENTION_MS = 3 * 86_400_000
 WORKER_POOLS_MAX = 300  # pools per sample; the largest are kept
-WAITING_MAX = 100_000  # samples buffered while writing fails
+BUFFER_SAMPLES_MAX = 100_000  # samples buffered while writing fails
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS past_crew (
@@ -43,31 +43,31 @@ class WorkerCount(NamedTuple):
 
 class WorkerCountHistory:
     """Buffers worker counts for the history writer. The event loop calls `add`; the writer thread
-    calls `write` and `written`."""
+    calls `write` and `on_committed`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()  # guards the attributes below
-        self._waiting: list[WorkerCount] = []
-        self._writing = 0
+        self._buffer: list[WorkerCount] = []
+        self._writing_count = 0
 
     def add(self, at_ms: int, workers: Mapping[Queues, int]) -> None:
         """Buffers the size of every worker pool at `at_ms`."""
         largest = sorted(workers.items(), key=lambda pool: -pool[1])[:WORKER_POOLS_MAX]
         with self._lock:
-            if len(self._waiting) < WAITING_MAX:
-                self._waiting += [WorkerCount(at_ms, *pool) for pool in largest or [((), 0)]]
+            if len(self._buffer) < BUFFER_SAMPLES_MAX:
+                self._buffer += [WorkerCount(at_ms, *pool) for pool in largest or [((), 0)]]
 
     def write(self, db: sqlite3.Connection) -> None:
         """Writes the buffered counts in the open transaction."""
         with self._lock:
-            counts = [*self._waiting]
-        self._writing = len(counts)
+            counts = [*self._buffer]
+        self._writing_count = len(counts)
         if not counts:
             return
         db.execute(  # keep the last count before the cutoff: it holds until the next one
             "DELETE FROM past_crew WHERE at_ms <"
             " (SELECT max(at_ms) FROM past_crew WHERE at_ms < ?)",
-            (counts[-1].at_ms - KEPT_MS,),
+            (counts[-1].at_ms - RETENTION_MS,),
         )
         db.executemany(
             "INSERT OR REPLACE INTO past_crew VALUES (?, ?, ?, ?)",
@@ -77,25 +77,27 @@ class WorkerCountHistory:
             ],
         )
 
-    def written(self) -> None:
+    def on_committed(self) -> None:
         """Drops the counts that `write` wrote, after the transaction has committed."""
         with self._lock:
-            del self._waiting[: self._writing]
-        self._writing = 0
+            del self._buffer[: self._writing_count]
+        self._writing_count = 0
 
 
 def read(db: sqlite3.Connection) -> list[WorkerCount]:
     """Returns all counts, oldest first. Fetches them as one row to avoid GIL contention."""
-    (found,) = db.execute(
+    (counts_json,) = db.execute(
         "SELECT json_group_array(json_array(at_ms, queues, workers)) FROM"
         " (SELECT * FROM past_crew ORDER BY at_ms)"
     ).fetchone()
     return [
         WorkerCount(at_ms, _decode(queues), workers)
-        for at_ms, queues, workers in msgspec.json.decode(found, type=list[tuple[int, str, int]])
+        for at_ms, queues, workers in msgspec.json.decode(
+            counts_json, type=list[tuple[int, str, int]]
+        )
     ]
 
 
-def forget(db: sqlite3.Connection, queues: tuple[str, str]) -> None:
+def erase_tenant(db: sqlite3.Connection, queues: tuple[str, str]) -> None:
     """Deletes, in the open transaction, the pools whose first queue is in the range `queues`."""
     db.execute("DELETE FROM past_crew WHERE first_queue >= ? AND first_queue < ?", queues)

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from cluster.machine.base.reducer_registry import REDUCERS, reduces
-from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.base.yielding_generators import Steps, run_to_end
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Unreadable
 from cluster.machine.effects import Effects, Finished, new_effects
@@ -33,11 +33,11 @@ from cluster.machine.feature_level_support import (
 from cluster.machine.jobs import lock_handover, same_entry_assignment
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.links import notify_dependents_of_job_end
-from cluster.machine.locks import new_leader
+from cluster.machine.locks import extend_all_leases
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.overlap import settle
 from cluster.machine.state import NO_JOBS, State
-from cluster.machine.time.forward_jump_records import LEAP_MS, with_leap
+from cluster.machine.time.forward_jump_records import JUMP_MIN_MS, with_jump
 from cluster.machine.time.replicated_timers import (
     BLOCK_DUE,
     DEADLINE,
@@ -55,12 +55,12 @@ for _name in (name for resource_type in RESOURCE_TYPES for name in resource_type
 
 _encode = msgspec.msgpack.Encoder().encode
 
-COMMANDS_AT_ONCE = 16  # between yields; a command may take half a millisecond
-FIRED_AT_ONCE = 500
-NOTIFIED_AT_ONCE = 100  # ended jobs between yields; each may start a workflow step
-RARE_EVERY = 16  # the digest covers rarely used tables every 16 entries on average
+COMMANDS_PER_YIELD = 16  # between yields; a command may take half a millisecond
+TIMERS_PER_YIELD = 500
+NOTIFICATIONS_PER_YIELD = 100  # ended jobs between yields; each may start a workflow step
+RARE_TABLES_INTERVAL = 16  # the digest covers rarely used tables every 16 entries on average
 # Kinds of timers whose members are independent, so that they can fire in chunks of any size.
-SINGLE = frozenset((BLOCK_DUE, DUE, EXPIRE, DEADLINE, OVERDUE, SCHEDULE))
+CHUNKABLE_TIMER_KINDS = frozenset((BLOCK_DUE, DUE, EXPIRE, DEADLINE, OVERDUE, SCHEDULE))
 
 
 def _ignore_bug(bug: Exception) -> None:
@@ -87,7 +87,7 @@ def apply(state: State, batch: Batch) -> tuple[list[Result], Effects]:
     """Apply a batch and return its results and effects. The whole batch is refused if a deposed
     leader proposed it, or if it was stamped before time was set back, because its timestamps are
     then wrong."""
-    return at_once(apply_batch_in_steps(state, batch))
+    return run_to_end(apply_batch_in_steps(state, batch))
 
 
 def apply_batch_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effects]]:
@@ -101,11 +101,11 @@ def apply_batch_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result]
         return [Rejected.STALE_EPOCH] * len(batch.commands), effects
     # Advance the replicated time, and fire the timers that are due.
     if batch.now_ms > state.now_ms:
-        if batch.now_ms - state.now_ms >= LEAP_MS and state.level >= LEVEL_5:
-            state.leaps = with_leap(state.leaps, state.now_ms, batch.now_ms)
+        if batch.now_ms - state.now_ms >= JUMP_MIN_MS and state.level >= LEVEL_5:
+            state.forward_jumps = with_jump(state.forward_jumps, state.now_ms, batch.now_ms)
         state.now_ms = batch.now_ms
     if is_new_leader and state.tables.locks:
-        yield from new_leader(state)
+        yield from extend_all_leases(state)
     if not state.timers.wheel.skip_to(state.now_ms):
         yield from _fire_due(state, effects)
     # Apply the commands.
@@ -123,10 +123,10 @@ def apply_batch_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result]
             same_entry_assignment.note_follow_ups(state, effects, ready_before)
         if tables.lock_queues.by_job or state.attempts_stopped:
             yield from _handle_stops_and_locks(state, effects, ended_before, ready_before)
-        if undo_log.writes_to:
+        if undo_log.current_entry_id:
             undo_log.close()
         results.append(result)
-        if len(results) % COMMANDS_AT_ONCE == 0:
+        if len(results) % COMMANDS_PER_YIELD == 0:
             yield
     _end_batch(state, effects)
     _roll_digest(state, results)
@@ -136,7 +136,7 @@ def apply_batch_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result]
 def _end_batch(state: State, effects: Effects) -> None:
     """Reset the fields of the state that are valid for one batch only."""
     state.new_jobs, state.submitted = NO_JOBS, None
-    state.next_jobs, state.results = [], []
+    state.unblocked_jobs, state.results = [], []
     if state.ready_in_bulk:
         state.ready_in_bulk = set()
     if state.slotless_ms:
@@ -152,14 +152,20 @@ def _fire_due(state: State, effects: Effects) -> Steps[None]:
     ended, fired = effects.jobs_finished, 0
     for due_ms, kind, members in in_order(due):
         ended_before, ready_before = len(ended), len(effects.jobs_ready)
-        for start in range(0, len(members), FIRED_AT_ONCE) if kind in SINGLE else (0,):
-            some = members[start : start + FIRED_AT_ONCE] if kind in SINGLE else members
-            fired += len(some)
-            if fired > FIRED_AT_ONCE:
-                fired = len(some)
+        for start in (
+            range(0, len(members), TIMERS_PER_YIELD) if kind in CHUNKABLE_TIMER_KINDS else (0,)
+        ):
+            chunk = (
+                members[start : start + TIMERS_PER_YIELD]
+                if kind in CHUNKABLE_TIMER_KINDS
+                else members
+            )
+            fired += len(chunk)
+            if fired > TIMERS_PER_YIELD:
+                fired = len(chunk)
                 yield
             try:
-                if (steps := fire(state, due_ms, kind, some, effects)) is not None:
+                if (steps := fire(state, due_ms, kind, chunk, effects)) is not None:
                     yield from steps
             except MemoryError:
                 raise
@@ -214,23 +220,23 @@ def _settle_schedules(state: State, effects: Effects) -> None:
         _record_bug(state, bug)
 
 
-def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
-    """Notify the watchers of the finished jobs from position `at` on. A watcher may end more jobs,
-    whose watchers are notified as well."""
-    ended, first = effects.jobs_finished, at
-    while at < len(ended):
-        if (ids := ended.lazy_ids_at(at)) and not state.tables.watched.has_any(ids):
-            at += len(ids)
+def _notify_watchers(state: State, effects: Effects, position: int) -> Steps[None]:
+    """Notify the watchers of the finished jobs from position `position` on. A watcher may end more
+    jobs, whose watchers are notified as well."""
+    ended, first = effects.jobs_finished, position
+    while position < len(ended):
+        if (ids := ended.lazy_ids_at(position)) and not state.tables.watched.has_any(ids):
+            position += len(ids)
             continue
-        if at > first and (at - first) % NOTIFIED_AT_ONCE == 0:
+        if position > first and (position - first) % NOTIFICATIONS_PER_YIELD == 0:
             yield
         try:
-            yield from notify_dependents_of_job_end.notify_watchers(state, ended[at], effects)
+            yield from notify_dependents_of_job_end.notify_watchers(state, ended[position], effects)
         except MemoryError:
             raise
         except Exception as bug:
             _record_bug(state, bug)
-        at += 1
+        position += 1
         if state.runs_ended or state.schedules_freed:
             _settle_schedules(state, effects)
 
@@ -260,7 +266,7 @@ def _handle_stops_and_locks(
     if state.attempts_stopped:
         yield from _notify_stopped(state, effects)
     try:
-        yield from lock_handover.arrange(state, effects, ended_from, ready_from)
+        yield from lock_handover.hand_over_locks(state, effects, ended_from, ready_from)
     except MemoryError:
         raise
     except Exception as bug:
@@ -298,9 +304,9 @@ def _roll_digest(state: State, results: list[Result]) -> None:
         _roll_legacy_digest(state, results, counters)
         return
     # Rarely used tables are included only occasionally, at the same entries on every node.
-    rare = None if state.digest % RARE_EVERY else (
-        tables.rare_counts(state.level), len(tables.calendars), state.missed, state.releases,
-        state.setbacks, state.version_gone, state.level,
+    rare = None if state.digest % RARE_TABLES_INTERVAL else (
+        tables.digest_row_counts(state.level), len(tables.calendars), state.missed_occurrences,
+        state.library_releases, state.setbacks, state.max_deleted_version, state.level,
     )  # fmt: skip
     state.digest = zlib.crc32(_encode((results, counters, rare)), state.digest)
 
@@ -310,17 +316,17 @@ def _roll_legacy_digest(state: State, results: list[Result], counters: tuple[int
     match."""
     digest = zlib.crc32(_encode(counters), zlib.crc32(_encode(results), state.digest))
     tables = state.tables
-    if state.missed or tables.calendars or state.releases:
-        later = (state.missed, len(tables.calendars), state.releases)
-        digest = zlib.crc32(_encode(later), digest)
+    if state.missed_occurrences or tables.calendars or state.library_releases:
+        newer_counters = (state.missed_occurrences, len(tables.calendars), state.library_releases)
+        digest = zlib.crc32(_encode(newer_counters), digest)
     if state.level > BASE_LEVEL:
         digest = zlib.crc32(_encode(state.level), digest)
     if state.setbacks:
         digest = zlib.crc32(_encode(state.setbacks), digest)
     if tables.controls:
         digest = zlib.crc32(_encode([len(tables.controls)]), digest)
-    if state.version_gone:
-        digest = zlib.crc32(_encode(state.version_gone), digest)
+    if state.max_deleted_version:
+        digest = zlib.crc32(_encode(state.max_deleted_version), digest)
     state.digest = digest
 
 
@@ -332,6 +338,6 @@ def _start_waiting_work(state: State, row: Stopping, effects: Effects) -> Steps[
         error = letter.error_type, letter.error_message
         finished = Finished(letter.job, letter.finished_ms, None, *error)
         yield from notify_dependents_of_job_end.notify_stopped(state, row, finished, effects)
-    flow = tables.workflows.by_id.get(row.workflow_id)
-    if flow is not None and not tables.stopping.are_of(flow.id):
-        yield from start_held_steps(state, flow, effects)
+    workflow = tables.workflows.by_id.get(row.workflow_id)
+    if workflow is not None and not tables.stopping.has_workflow(workflow.id):
+        yield from start_held_steps(state, workflow, effects)

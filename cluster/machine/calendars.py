@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.column_validation import is_increasing, same_length
+from cluster.machine.base.column_validation import check_same_length, is_increasing
 from cluster.machine.base.dict_with_sorted_index import Search
 from cluster.machine.base.feature_levels import BASE_LEVEL
 from cluster.machine.base.reducer_registry import reduces
@@ -67,7 +67,7 @@ class PutCalendar(Struct, array_like=True, frozen=True, gc=False, tag=21):
     expected_version: Count = 0
 
     def __post_init__(self) -> None:
-        same_length(self.days, self.labels)
+        check_same_length(self.days, self.labels)
         if len(self.days) > CALENDAR_DAYS_MAX or not is_increasing(self.days):
             raise ValueError(
                 "the log command is malformed: the calendar has too many days, or its days are "
@@ -100,7 +100,9 @@ class Calendars(SortedDict):  # type: ignore[misc]  # which has no types
 
     def drop(self, name: str) -> None:
         del self[name]
-        self.days = {known: days for known, days in self.days.items() if known != name}
+        self.days = {
+            other_name: days for other_name, days in self.days.items() if other_name != name
+        }
 
     def records(self) -> Iterator[list[CalendarEntry]]:
         """Yield one snapshot record per calendar, because each may have thousands of labelled

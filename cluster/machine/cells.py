@@ -33,19 +33,20 @@ if TYPE_CHECKING:
 
 HOME = "home"
 CELLS_MAX = 64
-NUMBER_MAX = 255  # Ids and lock tokens stay below 2**52, so JavaScript reads them exactly.
-RANGE_BITS = 44
+CELL_NUMBER_MAX = 255  # Ids and lock tokens stay below 2**52, so JavaScript reads them exactly.
+ID_RANGE_BITS = 44
 PLACEMENTS_MAX = 50_000  # The row of a deleted tenant stays, because it carries the version.
 UNCONFIRMED = -1
 
 CellName = TenantName
 Urls = Annotated[tuple[Annotated[str, Meta(max_length=300)], ...], Meta(max_length=64)]
-Number = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+Number = Annotated[int, Meta(ge=0, le=CELL_NUMBER_MAX)]
 
 
 class Identity(Struct, array_like=True, frozen=True, gc=False):
-    """The cell that this cluster is. `confirmed_incarnation` is the value that `State.first_own_id`
-    had when the directory was last known to be current. Every restore changes that value."""
+    """The cell that this cluster is. `confirmed_incarnation` is the value that
+    `State.first_id_after_restore` had when the directory was last known to be current. Every
+    restore changes that value."""
 
     name: CellName
     number: Number
@@ -134,8 +135,10 @@ class Identities:
         """Do nothing: the row has no timestamps."""
 
     def check(self) -> None:
-        own = self.own
-        assert own is None or (own.name == HOME) == (own.number == 0), "only home has number 0"
+        own_identity = self.own
+        assert own_identity is None or (own_identity.name == HOME) == (own_identity.number == 0), (
+            "only home has number 0"
+        )
 
 
 class Cells(Rows[str, Cell]):
@@ -181,8 +184,8 @@ def placements(state: State) -> Placements:
 
 
 def own_cell(state: State) -> str:
-    own = identity(state)
-    return HOME if own is None else own.name
+    own_identity = identity(state)
+    return HOME if own_identity is None else own_identity.name
 
 
 def cell_of(state: State, tenant: str) -> str:
@@ -202,39 +205,41 @@ def owner_of(state: State, name: str) -> str | None:
 
 def first_id(number: int) -> int:
     """Return the first job id and worker id of the cell with this number."""
-    return number << RANGE_BITS
+    return number << ID_RANGE_BITS
 
 
 def is_confirmed(state: State) -> bool:
     """Return whether the directory was checked against the other cells since the last restore."""
-    own = identity(state)
-    return own is None or own.confirmed_incarnation == state.first_own_id
+    own_identity = identity(state)
+    return (
+        own_identity is None or own_identity.confirmed_incarnation == state.first_id_after_restore
+    )
 
 
 def is_unused(state: State) -> bool:
     """Return whether this cluster has nothing that it would lose by becoming a cell."""
     tables = state.tables
     has_work = state.totals.submitted or tables.schedules or len(tables.workflows)
-    return not (has_work or tables.keys.tenants or identity(state) or state.first_own_id)
+    return not (has_work or tables.keys.tenants or identity(state) or state.first_id_after_restore)
 
 
 def move_tenant(state: State, tenant: str, cell: str, effects: Effects) -> None:
     """Record that a tenant lives in `cell` from now on. This overrides every older directory."""
     old = placements(state).find(tenant)
     placements(state).put(Placement(tenant, cell, 1 if old is None else old.version + 1))
-    _announce(state, effects)
+    _mark_cells_changed(state, effects)
 
 
 def become_cell(state: State, cell: Cell, effects: Effects) -> None:
     """Make this cluster the given cell, and continue with ids from that cell's range."""
-    state.tables[Identities].own = Identity(cell.name, cell.number, state.first_own_id)
+    state.tables[Identities].own = Identity(cell.name, cell.number, state.first_id_after_restore)
     state.next_job_id = max(state.next_job_id, first_id(cell.number))
     state.next_worker_id = max(state.next_worker_id, first_id(cell.number))
-    _announce(state, effects)
+    _mark_cells_changed(state, effects)
 
 
-def _announce(state: State, effects: Effects) -> None:
-    state.tables.keys.mark = object()  # Cached principals include the cell of their tenant.
+def _mark_cells_changed(state: State, effects: Effects) -> None:
+    state.tables.keys.cache_token = object()  # Cached principals include the cell of their tenant.
     effects.cells_changed = True
 
 
@@ -257,12 +262,12 @@ def put_cell(state: State, command: PutCell, effects: Effects) -> Result:
         number, parent = max((row.number for row in table.rows()), default=0) + 1, command.parent
     else:
         number, parent = old.number, old.parent
-    if number > NUMBER_MAX:
+    if number > CELL_NUMBER_MAX:
         return Rejected.FULL
     table.put(Cell(name, number, command.urls, parent, 1 if old is None else old.version + 1))
     if identity(state) is None:
         become_cell(state, Cell(HOME, 0), effects)
-    _announce(state, effects)
+    _mark_cells_changed(state, effects)
     return DONE
 
 
@@ -317,16 +322,16 @@ def copy_directory(state: State, command: CopyDirectory, effects: Effects) -> Re
         for row in list(sign_ons.rows()):
             sign_ons.drop(row.name)
         sign_ons.load(row for row in command.sign_ons if row.issuer)
-    _announce(state, effects)
+    _mark_cells_changed(state, effects)
     return DONE
 
 
 def _keeps_an_admin(state: State, command: CopyDirectory) -> bool:
-    new = {key.id: key for key in command.keys}
-    gone = {*command.revoked, *new}
-    kept = (row for row in state.tables.keys.rows() if row.id not in gone)
-    return any(key.is_lasting_admin for key in new.values()) or any(
-        row.is_lasting_admin for row in kept
+    new_keys = {key.id: key for key in command.keys}
+    dropped_ids = {*command.revoked, *new_keys}
+    remaining = (row for row in state.tables.keys.rows() if row.id not in dropped_ids)
+    return any(key.is_lasting_admin for key in new_keys.values()) or any(
+        row.is_lasting_admin for row in remaining
     )
 
 
@@ -339,9 +344,11 @@ def _merge(table: Any, rows: Iterable[Any], key: str) -> None:
 
 @reduces(ConfirmDirectory)
 def confirm_directory(state: State, command: ConfirmDirectory, effects: Effects) -> Result:
-    own = identity(state) or Identity(HOME, 0)
-    state.tables[Identities].own = replace(own, confirmed_incarnation=state.first_own_id)
-    _announce(state, effects)
+    own_identity = identity(state) or Identity(HOME, 0)
+    state.tables[Identities].own = replace(
+        own_identity, confirmed_incarnation=state.first_id_after_restore
+    )
+    _mark_cells_changed(state, effects)
     return DONE
 
 
@@ -376,7 +383,7 @@ RESOURCE_TYPE = ResourceType(
         ),
         Rejected.FULL: (
             "conflict",
-            f"There can be {CELLS_MAX} cells at a time, and {NUMBER_MAX} can ever be added. "
+            f"There can be {CELLS_MAX} cells at a time, and {CELL_NUMBER_MAX} can ever be added. "
             "Nothing was changed.",
         ),
         Rejected.TOO_MANY: (

@@ -32,14 +32,14 @@ if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import Shift
 
 MESSAGE_CHARACTERS_MAX = 1_000
-REPORT_AGAIN_MS = 600_000  # how long the script from `quorate checkins command` retries
-PREFIX = "c:"  # prefix of this table's expiry timers
+SENDER_RETRY_MS = 600_000  # how long the script from `quorate checkins command` retries
+TIMER_PREFIX = "c:"  # prefix of this table's expiry timers
 
 Text = Annotated[str, Meta(max_length=2_000)]
 Message = Annotated[str, Meta(max_length=MESSAGE_CHARACTERS_MAX * SEALED_GROWTH)]
 Signal = Literal["start", "success", "failure", "unheard"]
 Condition = Literal["new", "running", "ok", "failed", "late", "overrunning"]
-WRONG: tuple[Condition, ...] = ("failed", "late", "overrunning")
+PROBLEM_CONDITIONS: tuple[Condition, ...] = ("failed", "late", "overrunning")
 
 
 class Checkin(Struct, array_like=True, frozen=True, gc=False):
@@ -71,8 +71,8 @@ class Checkin(Struct, array_like=True, frozen=True, gc=False):
 
     def condition(self, now_ms: int) -> Condition:
         if self.began_ms and self.longest_ms:  # the next run may be waiting for this one
-            is_over = now_ms > self.began_ms + self.longest_ms
-            return "overrunning" if is_over else "running"
+            is_overrunning = now_ms > self.began_ms + self.longest_ms
+            return "overrunning" if is_overrunning else "running"
         if now_ms > self.due_ms + self.grace_ms and not self.unheard:
             return "late"
         if self.began_ms:
@@ -113,13 +113,13 @@ class Checkins(NamedRows[Checkin]):
     timestamp_fields = ("changed_ms", "heard_ms", "began_ms")
 
     def expiries(self) -> Iterator[tuple[str, int]]:
-        return ((PREFIX + row.name, row.due_ms) for row in self.rows())
+        return ((TIMER_PREFIX + row.name, row.due_ms) for row in self.rows())
 
     def set_back(self, shift: Shift) -> None:
         recorded_ms = {row.name: max(row.changed_ms, row.heard_ms) for row in self.rows()}
         super().set_back(shift)
         for row in [*self.rows()]:
-            self.put(replace(row, due_ms=shift.due(row.due_ms, recorded_ms[row.name])))
+            self.put(replace(row, due_ms=shift.correct_due(row.due_ms, recorded_ms[row.name])))
 
 
 def checkins(state: State) -> Checkins:
@@ -128,15 +128,15 @@ def checkins(state: State) -> Checkins:
 
 def _store(state: State, row: Checkin) -> None:
     checkins(state).put(row)
-    state.timers.expire_key(PREFIX + row.name, row.due_ms)
+    state.timers.expire_key(TIMER_PREFIX + row.name, row.due_ms)
 
 
-def expected(state: State, name: str, due_ms: int, effects: Effects) -> None:
+def on_due_timer(state: State, name: str, due_ms: int, effects: Effects) -> None:
     """Handle the timer for a check-in's due time. If it fires very late, the cluster was down."""
     row = checkins(state).find(name)
     if row is None or key_bucket(row.due_ms) != due_ms:
         return
-    if state.now_ms - row.due_ms > REPORT_AGAIN_MS:
+    if state.now_ms - row.due_ms > SENDER_RETRY_MS:
         checkins(state).put(replace(row, unheard=True))
 
 
@@ -149,10 +149,10 @@ def put_checkin(state: State, command: PutCheckin, effects: Effects) -> Result:
     if old is None:
         _store(state, replace(row, version=state.first_version, changed_ms=state.now_ms))
         return DONE
-    is_same = old.plan == row.plan
+    is_same_plan = old.plan == row.plan
     new = replace(
         old, plan=row.plan, grace_ms=row.grace_ms, longest_ms=row.longest_ms, note=row.note,
-        due_ms=old.due_ms if is_same else row.due_ms, unheard=old.unheard and is_same,
+        due_ms=old.due_ms if is_same_plan else row.due_ms, unheard=old.unheard and is_same_plan,
         version=old.version + 1, changed_ms=state.now_ms,
     )  # fmt: skip
     _store(state, new)

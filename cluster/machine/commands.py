@@ -41,7 +41,7 @@ from cluster.machine.jobs.commands import (
 from cluster.machine.jobs.dead_letters import PurgeDead, RetryJobs
 from cluster.machine.jobs.links.commands import SubmitLinked
 from cluster.machine.jobs.storage.submit_commands import (
-    FOLLOWING,
+    IN_ORDER_POLICIES,
     ON_CONFLICT_AFTER,
     ON_CONFLICT_IN_ORDER,
     ON_CONFLICT_IN_STRICT_ORDER,

@@ -58,8 +58,8 @@ class StartedAttempts(RunList[Job]):
     """The list of jobs that started an attempt in this batch."""
 
     @staticmethod
-    def similarity_key(fact: Job) -> tuple[SpecRow, int, int]:
-        return fact.spec_row, fact.run_at_ms, fact.started_ms
+    def similarity_key(entry: Job) -> tuple[SpecRow, int, int]:
+        return entry.spec_row, entry.run_at_ms, entry.started_ms
 
 
 class Ended(RunList[Finished]):
@@ -67,24 +67,26 @@ class Ended(RunList[Finished]):
     final state, start time and end time."""
 
     @staticmethod
-    def similarity_key(fact: Finished) -> tuple[SpecRow, int, int, int]:
-        job = fact.job
-        return job.spec_row, job.state, job.started_ms, fact.finished_ms
+    def similarity_key(entry: Finished) -> tuple[SpecRow, int, int, int]:
+        job = entry.job
+        return job.spec_row, job.state, job.started_ms, entry.finished_ms
 
     def add_all(self, others: list[Finished]) -> None:
         """Append all entries of `others` without materialising lazy ones."""
-        for facts, together in others.segments() if isinstance(others, Ended) else [(others, None)]:
-            if isinstance(together, EndedRun):
-                self.add_lazy_run(together.first(), len(together.ids), together)
+        for entries, lazy_run in (
+            others.segments() if isinstance(others, Ended) else [(others, None)]
+        ):
+            if isinstance(lazy_run, EndedRun):
+                self.add_lazy_run(lazy_run.first(), len(lazy_run.ids), lazy_run)
             else:
-                self += facts
+                self += entries
 
     def job_ids(self, start: int = 0) -> list[int]:
         """Return the job ids from position `start` on, without materialising lazy entries. `start`
         must not lie inside a lazy run."""
         ids: list[int] = []
-        for facts, together in self.segments(start):
-            ids += [each.job.id for each in facts] if together is None else together.ids
+        for entries, lazy_run in self.segments(start):
+            ids += [each.job.id for each in entries] if lazy_run is None else lazy_run.ids
         return ids
 
 
@@ -163,10 +165,10 @@ class Effects(Struct, gc=False):
 
 
 KINDS = Effects.__struct_fields__
-SORTS_MAX = 1_000  # cached combinations of effect kinds
+CACHED_COMBINATIONS_MAX = 1_000  # cached combinations of effect kinds
 _columns = attrgetter(*KINDS)
 
-NOTIFIED_AT_ONCE = 5_000  # jobs per call, for a listener that accepts chunks
+JOBS_PER_DELIVERY = 5_000  # jobs per call, for a listener that accepts chunks
 
 EffectsListener = Callable[[Effects, int], None]
 
@@ -177,58 +179,58 @@ class Subscription(NamedTuple):
     in_parts: bool
 
 
-Concerned = list[Subscription]
+Subscriptions = list[Subscription]
 
 
 class Listeners:
     """The subscribers to effects. Each subscribes to some kinds (fields of `Effects`) or to all."""
 
     def __init__(self) -> None:
-        self._listeners: Concerned = []
+        self._listeners: Subscriptions = []
         # Caches the listeners for each combination of effect kinds. Few combinations occur.
-        self._concerned: dict[tuple[bool, ...], Concerned] = {}
+        self._by_kinds: dict[tuple[bool, ...], Subscriptions] = {}
 
     def add(
         self, listener: EffectsListener, kinds: Collection[str], *, in_parts: bool = False
     ) -> None:
         assert set(kinds) <= set(KINDS), f"no such effects: {kinds}"
         self._listeners.append(Subscription(listener, frozenset(kinds), in_parts))
-        self._concerned.clear()
+        self._by_kinds.clear()
 
     def deliveries(
         self, effects: Effects, *, at_once: bool
-    ) -> Iterator[tuple[Concerned, Effects] | None]:
+    ) -> Iterator[tuple[Subscriptions, Effects] | None]:
         """Yield pairs of listeners and the effects to deliver to them. None means that the caller
         should yield to the event loop. With `at_once`, small effects are delivered in a single
         pair."""
-        concerned, is_long = self._of(effects), _is_long(effects)
-        if at_once and not is_long:
-            yield concerned, effects
+        subscriptions, is_large = self._subscriptions_for(effects), _is_large(effects)
+        if at_once and not is_large:
+            yield subscriptions, effects
             return
-        for each in concerned:
-            for part in _parts(effects) if is_long and each.in_parts else (effects,):
+        for subscription in subscriptions:
+            for part in _parts(effects) if is_large and subscription.in_parts else (effects,):
                 yield None
-                yield [each], part
+                yield [subscription], part
 
-    def _of(self, effects: Effects) -> Concerned:
-        happened = tuple(map(bool, _columns(effects)))
-        concerned = self._concerned.get(happened)
-        return self._find(happened) if concerned is None else concerned
+    def _subscriptions_for(self, effects: Effects) -> Subscriptions:
+        present_kinds = tuple(map(bool, _columns(effects)))
+        subscriptions = self._by_kinds.get(present_kinds)
+        return self._find(present_kinds) if subscriptions is None else subscriptions
 
-    def _find(self, happened: tuple[bool, ...]) -> Concerned:
-        if len(self._concerned) >= SORTS_MAX:
-            self._concerned.clear()
-        kinds = set(compress(KINDS, happened))
+    def _find(self, present_kinds: tuple[bool, ...]) -> Subscriptions:
+        if len(self._by_kinds) >= CACHED_COMBINATIONS_MAX:
+            self._by_kinds.clear()
+        kinds = set(compress(KINDS, present_kinds))
         found = [e for e in self._listeners if not e.kinds or not e.kinds.isdisjoint(kinds)]
-        self._concerned[happened] = found
+        self._by_kinds[present_kinds] = found
         return found
 
 
-def _is_long(effects: Effects) -> bool:
+def _is_large(effects: Effects) -> bool:
     return (
-        len(effects.jobs_ready) > NOTIFIED_AT_ONCE
-        or len(effects.jobs_finished) > NOTIFIED_AT_ONCE
-        or len(effects.jobs_assigned) > NOTIFIED_AT_ONCE
+        len(effects.jobs_ready) > JOBS_PER_DELIVERY
+        or len(effects.jobs_finished) > JOBS_PER_DELIVERY
+        or len(effects.jobs_assigned) > JOBS_PER_DELIVERY
     )
 
 
@@ -236,13 +238,13 @@ def _parts(effects: Effects) -> Iterator[Effects]:
     """Split large effects into chunks of one kind each, followed by all remaining kinds."""
     rest = copy(effects)
     for kind in ("jobs_ready", "jobs_assigned", "jobs_withdrawn", "places_freed", "jobs_finished"):
-        all_of_it = getattr(effects, kind)
-        for start in range(0, len(all_of_it), NOTIFIED_AT_ONCE):
+        entries = getattr(effects, kind)
+        for start in range(0, len(entries), JOBS_PER_DELIVERY):
             part = new_effects()
             part.jobs_returning = effects.jobs_returning
-            setattr(part, kind, type(all_of_it)(all_of_it[start : start + NOTIFIED_AT_ONCE]))
+            setattr(part, kind, type(entries)(entries[start : start + JOBS_PER_DELIVERY]))
             yield part
-        setattr(rest, kind, type(all_of_it)())
+        setattr(rest, kind, type(entries)())
     yield rest
 
 

@@ -77,11 +77,11 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = rules(state).find(command.name)
     if row is None:
         return f"rule {command.name}", None
-    shown = all_but_name(row)
+    details = all_but_name(row)
     if state.level >= LEVEL_12:
         when = [(each.pointer, each.comparison) for each in row.when]
-        shown |= {"job": audited_job(row.job), "when": when}
-    return f"rule {command.name}", shown
+        details |= {"job": audited_job(row.job), "when": when}
+    return f"rule {command.name}", details
 
 
 RESOURCE_TYPE = named_resource_type(

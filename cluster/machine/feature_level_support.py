@@ -43,7 +43,7 @@ COMMAND_LEVELS: dict[type, int] = {
 }
 # The level of each field that was appended to a command, or to a value in one, after level 4.
 # Code that sets such a field must check the level, because older releases ignore the field.
-FIELDS: dict[str, int] = {
+FIELD_LEVELS: dict[str, int] = {
     name: level
     for resource_type in RESOURCE_TYPES
     for level, names in resource_type.later.items()
@@ -64,7 +64,7 @@ def is_known(command: type, level: int) -> bool:
     return COMMAND_LEVELS.get(command, 0) <= level
 
 
-class Support(NamedTuple):
+class LevelSupport(NamedTuple):
     """The feature levels that a member's release supports. `held` is the operator's cap on the
     level (0: none). `born` is the highest level supported when the data folder was created (0: the
     member joined an existing cluster)."""
@@ -92,14 +92,14 @@ class Support(NamedTuple):
         return {"levels": " ".join(map(str, self))}
 
 
-OWN = Support(HIGHEST_LEVEL)
+OWN_SUPPORT = LevelSupport(HIGHEST_LEVEL)
 
 
 class MemberLevels(NamedTuple):
     """The levels that one member supports. `support` is None while the member is not connected."""
 
     id: str
-    support: Support | None
+    support: LevelSupport | None
 
 
 class CommonLevels(NamedTuple):
@@ -111,11 +111,11 @@ class CommonLevels(NamedTuple):
     @classmethod
     def of(cls, members: Sequence[MemberLevels]) -> Self:
         supports = [member.support for member in members]
-        known = [support for support in supports if support is not None]
+        announced = [support for support in supports if support is not None]
         willing = 0
-        if known and len(known) == len(supports):
-            willing = min(support.highest_allowed for support in known)
-        return cls(willing, all(support.born >= willing for support in known))
+        if announced and len(announced) == len(supports):
+            willing = min(support.highest_allowed for support in announced)
+        return cls(willing, all(support.born >= willing for support in announced))
 
 
 def refusal(level: int, highest: int) -> str:
@@ -153,21 +153,24 @@ def _level_of(value: Any) -> int:
         return max(map(_level_of, value), default=0)
     if not isinstance(value, Struct):
         return 0
-    places = _fields_to_check(type(value))
-    own = [level for name, usual, level in places.later if getattr(value, name) != usual]
-    return max([0, *own, *(_level_of(getattr(value, name)) for name in places.inner)])
+    to_check = _fields_to_check(type(value))
+    field_levels = [
+        level for name, default, level in to_check.later if getattr(value, name) != default
+    ]
+    return max([0, *field_levels, *(_level_of(getattr(value, name)) for name in to_check.inner)])
 
 
 @cache
 def _fields_to_check(kind: type[Struct]) -> _FieldsToCheck:
-    later = tuple(
+    appended = tuple(
         (field.name, _default(field), level)
         for field in fields(kind)
-        if (level := FIELDS.get(f"{kind.__name__}.{field.name}"))
+        if (level := FIELD_LEVELS.get(f"{kind.__name__}.{field.name}"))
     )
     hints = get_type_hints(kind)
     return _FieldsToCheck(
-        later, tuple(name for name in hints if _has_later(_structs(hints[name], set())))
+        appended,
+        tuple(name for name in hints if _has_appended_fields(_structs(hints[name], set()))),
     )
 
 
@@ -175,9 +178,9 @@ def _default(field: Any) -> Any:
     return field.default if field.default is not NODEFAULT else field.default_factory()
 
 
-def _has_later(structs: Iterable[type[Struct]]) -> bool:
+def _has_appended_fields(structs: Iterable[type[Struct]]) -> bool:
     names = {each.__name__ for each in structs}
-    return any(field.partition(".")[0] in names for field in FIELDS)
+    return any(field.partition(".")[0] in names for field in FIELD_LEVELS)
 
 
 def _structs(hint: Any, found: set[type[Struct]]) -> set[type[Struct]]:

@@ -25,7 +25,7 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
     """Raise the level without checking that this release supports it, because all members must
     apply the same change. A member that does not support the level stops before its next entry."""
     if state.level < LEVEL_5 <= command.level:
-        state.leaps = ((0, state.now_ms),)  # earlier jumps of time were not recorded
+        state.forward_jumps = ((0, state.now_ms),)  # earlier jumps of time were not recorded
         state.tables.order_idle_queues()  # nor was this order
     if state.level < LEVEL_6 <= command.level:
         # a new definition may have lowered `accounted_ms`
@@ -33,15 +33,15 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
             row.last_nominal_ms = min(row.last_nominal_ms, row.accounted_ms)
     if state.level < LEVEL_7 <= command.level:
         state.tables.job_keys.recount_running(state.tables)  # corrected costs left wrong numbers
-        for flow in state.tables.workflows.by_id.values():
-            flow.unjudged = True  # older releases restored members without it
+        for workflow in state.tables.workflows.by_id.values():
+            workflow.unjudged = True  # older releases restored members without it
     if state.level < LEVEL_8 <= command.level:
         state.lanes_changed = [row.job_id for row in state.tables.lock_queues.rows()]
-    was, state.level = state.level, max(state.level, command.level)
-    if was < LEVEL_9 <= state.level:
-        for flow in state.tables.workflows.by_id.values():
-            arm_pause_deadline(state, flow)  # pauses had no timer before
+    old_level, state.level = state.level, max(state.level, command.level)
+    if old_level < LEVEL_9 <= state.level:
+        for workflow in state.tables.workflows.by_id.values():
+            arm_pause_deadline(state, workflow)  # pauses had no timer before
         migrate_workflow_keys(state)
-    if was < LEVEL_12 <= state.level:
-        retention.take_over(state)
+    if old_level < LEVEL_12 <= state.level:
+        retention.migrate_past_events(state)
     return DONE

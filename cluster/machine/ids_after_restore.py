@@ -39,9 +39,9 @@ from cluster.machine.upgrade_restore_clock_commands import (
 )
 from quorate.wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN, COUNT_MAX
 
-PLACES = 100_000
-IDS_APART = 1_000_000
-COUNTS_APART = ATTEMPTS_SKIPPED_MIN
+SKIP_FACTOR_MAX = 100_000
+ID_SKIP_UNIT = 1_000_000
+COUNT_SKIP_UNIT = ATTEMPTS_SKIPPED_MIN
 
 ATTEMPTS_EPOCH_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 CLOCK_MAX_MS = 3_660_681_600_000  # 2086-01-01; a later time would use up the attempt numbers
@@ -60,7 +60,7 @@ def await_incarnation(state: State) -> None:
     state.awaits_incarnation = True
 
 
-def opening(
+def initial_commands(
     state: State, incarnation: str, members: Sequence[MemberLevels], clock_ms: int
 ) -> list[Command]:
     """Return the commands that a new leader proposes first. `incarnation` is the incarnation's name
@@ -71,22 +71,22 @@ def opening(
     """
     commands: list[Command] = []
     if state.awaits_incarnation:
-        place = int(incarnation, 16) % PLACES + 1
-        ids, counts = place * IDS_APART, place * COUNTS_APART
+        skip_factor = int(incarnation, 16) % SKIP_FACTOR_MAX + 1
+        ids_skipped, counts_skipped = skip_factor * ID_SKIP_UNIT, skip_factor * COUNT_SKIP_UNIT
         if state.level >= LEVEL_12:
             clock_ms = clock_ms if 0 < clock_ms < CLOCK_MAX_MS else 0
-            attempts = _attempts_from(state, clock_ms, counts)
-            tokens = _tokens_from(state, clock_ms, ids)
-            commands.append(BeginFencedLife(ids, counts, attempts, tokens))
+            attempts = _attempts_from(state, clock_ms, counts_skipped)
+            tokens = _tokens_from(state, clock_ms, ids_skipped)
+            commands.append(BeginFencedLife(ids_skipped, counts_skipped, attempts, tokens))
         else:
-            commands.append(BeginLife(ids, counts))
+            commands.append(BeginLife(ids_skipped, counts_skipped))
     common = CommonLevels.of(members)
     if common.is_new and common.willing > state.level:
         commands.append(RaiseLevel(common.willing))
     return commands
 
 
-def after_failover(state: State, clock_ms: int, rank: int = 0) -> Command:
+def failover_command(state: State, clock_ms: int, rank: int = 0) -> Command:
     """Return the command that advances ids, versions and fencing tokens after a failover to a
     standby region, past those that the old region may have issued without replicating them. Regions
     that fail over side by side differ in `rank`, so that they do not issue the same job ids."""
@@ -155,9 +155,9 @@ def _skip_numbers(state: State, command: BeginLife | BeginFencedLife) -> None:
     state.awaits_incarnation = False
     state.next_job_id += command.ids
     state.next_worker_id += command.ids
-    state.first_own_id = state.next_job_id
-    state.counts_from += command.counts
-    state.version_gone += command.counts
+    state.first_id_after_restore = state.next_job_id
+    state.versions_from += command.counts
+    state.max_deleted_version += command.counts
     for row in (*state.tables.schedules.values(), *state.tables.calendars.values()):
         row.version += command.counts
     for table in state.tables.standalone.values():

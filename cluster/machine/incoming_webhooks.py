@@ -55,10 +55,10 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = hooks(state).find(command.name)
     if row is None:
         return f"hook {command.name}", None
-    shown: dict[str, Any] = {"sender": row.sender, "job": row.job, "events": row.events}
+    details: dict[str, Any] = {"sender": row.sender, "job": row.job, "events": row.events}
     if state.level >= LEVEL_12:
-        shown |= {"job": audited_job(row.job), "version": row.version}
-    return f"hook {command.name}", shown
+        details |= {"job": audited_job(row.job), "version": row.version}
+    return f"hook {command.name}", details
 
 
 RESOURCE_TYPE = named_resource_type(

@@ -39,7 +39,7 @@ def check(state: State) -> None:
     live = [*jobs.values()]
     _check_counts(state, live)
     _check_lock_queues(state)
-    _check_holders(state)
+    _check_worker_jobs(state)
     _check_keys(state)
     _check_notes(state)
     _check_timers(state)
@@ -83,9 +83,9 @@ def _check_extra(state: State, job: Job, extra: JobExtra) -> None:
         assert extra.stop_timer is not None, f"{name}: has no stop timer"
         assert extra.stop_timer.due_ms == extra.stop_by_ms, f"{name}: wrong stop timer"
     if extra.unique_key:
-        held = state.tables.uniques.get(extra.unique_key)
-        assert held is not None, f"{name}: lost its unique key"
-        assert job.id <= held.job_id, f"{name}: an older job has its unique key"
+        unique_record = state.tables.uniques.get(extra.unique_key)
+        assert unique_record is not None, f"{name}: lost its unique key"
+        assert job.id <= unique_record.job_id, f"{name}: an older job has its unique key"
 
 
 def _check_lock_queues(state: State) -> None:
@@ -94,23 +94,25 @@ def _check_lock_queues(state: State) -> None:
     rows = {row.name: row for row in tables.locks.rows()}
     held = {(row.name, each.owner) for row in rows.values() for each in row.holders}
     owners = {owner for _, owner in held}
-    for_jobs = {(row.name, h.owner) for row in rows.values() for h in row.holders if not h.ttl_ms}
+    unclaimed_holds = {
+        (row.name, h.owner) for row in rows.values() for h in row.holders if not h.ttl_ms
+    }
     stopping = tables.stopping.by_job
     for row in tables.lock_queues.rows():
-        is_kept = any(row.job_id in jobs for jobs in (tables.jobs, tables.dead, stopping))
-        assert is_kept, f"job {row.job_id} is gone, but its lock wait entry remains"
+        job_exists = any(row.job_id in jobs for jobs in (tables.jobs, tables.dead, stopping))
+        assert job_exists, f"job {row.job_id} is gone, but its lock wait entry remains"
         job, owner = tables.jobs.get(row.job_id), f"job {row.job_id}"
-        runs = row.job_id in stopping or (job is not None and job.state == lifecycle.RUNNING)
-        if not runs:
+        is_running = row.job_id in stopping or (job is not None and job.state == lifecycle.RUNNING)
+        if not is_running:
             assert owner not in owners, f"{owner}: does not run and has a lock"
         else:
-            own = {(name, owner) for name in row.locks}
-            assert own <= held, f"{owner}: lacks a lock"
-            for_jobs -= own
+            job_holds = {(name, owner) for name in row.locks}
+            assert job_holds <= held, f"{owner}: lacks a lock"
+            unclaimed_holds -= job_holds
         if job is not None and job.state == lifecycle.READY:
             can_start = all(tables.locks.has_room(*each) for each in row.wants.items())
             assert can_start, f"{owner}: is ready and cannot start"
-    assert not for_jobs, f"locks {for_jobs} belong to nobody"
+    assert not unclaimed_holds, f"locks {unclaimed_holds} belong to nobody"
 
 
 def _check_counts(state: State, live: list[Job]) -> None:
@@ -134,21 +136,25 @@ def _check_counts(state: State, live: list[Job]) -> None:
         assert queue.ready == counts[name, lifecycle.READY], f"queue {name}: ready"
         assert queue.retrying == counts[name, lifecycle.RETRYING], f"queue {name}: retrying"
         assert queue.running == counts[name, lifecycle.RUNNING], f"queue {name}: running"
-    _check_names(state, live)
+    _check_running_counts(state, live)
     _check_totals(state)
 
 
-def _check_names(state: State, live: list[Job]) -> None:
+def _check_running_counts(state: State, live: list[Job]) -> None:
     tables = state.tables
     counted = tables.tenants_running
     tables.count_tenants()
     assert counted == tables.tenants_running, "the running counts of tenants are wrong"
     stopping = [row.letter.job for row in tables.stopping.by_job.values()]
     running = [job for job in live if job.state == lifecycle.RUNNING] + stopping
-    held = Counter(subject for job in running for subject, _ in tables.job_keys.asks(job.id))
-    assert held == tables.job_keys.running, "the running counts of keys are wrong"
-    taken = reservations_of((job.worker_id, tables.job_keys.wants(job.id)) for job in running)
-    assert taken == tables.job_keys.reservations, "the reserved worker resources are wrong"
+    running_by_key = Counter(
+        subject for job in running for subject, _ in tables.job_keys.asks(job.id)
+    )
+    assert running_by_key == tables.job_keys.running, "the running counts of keys are wrong"
+    reservations = reservations_of(
+        (job.worker_id, tables.job_keys.wants(job.id)) for job in running
+    )
+    assert reservations == tables.job_keys.reservations, "the reserved worker resources are wrong"
     specs = Counter(spec.name for spec in tables.specs)
     by_name = Counter(job.spec_row.spec.name for job in running)
     assert specs == {name: row.specs for name, row in tables.task_names.items()}, "task names"
@@ -164,15 +170,15 @@ def _check_totals(state: State) -> None:
     assert len(state.tables.dead) <= totals.failed - totals.revived, "too many dead letters"
 
 
-def _check_holders(state: State) -> None:
+def _check_worker_jobs(state: State) -> None:
     """Check that every job that a worker lists is running on that worker."""
     jobs = state.tables.jobs
     for worker in state.tables.workers.values():
         for job_id in worker.running:
-            held = jobs.get(job_id)
-            assert held is not None, f"worker {worker.id}: holds a job that is gone"
-            assert held.worker_id == worker.id, f"worker {worker.id}: holds another's job"
-            assert held.state == lifecycle.RUNNING, f"worker {worker.id}: holds a waiting job"
+            job = jobs.get(job_id)
+            assert job is not None, f"worker {worker.id}: holds a job that is gone"
+            assert job.worker_id == worker.id, f"worker {worker.id}: holds another's job"
+            assert job.state == lifecycle.RUNNING, f"worker {worker.id}: holds a waiting job"
     for job_id in chain(state.tables.dead, state.tables.stopping.by_job):
         assert job_id not in jobs, f"job {job_id}: dead and live"
     for row in state.tables.stopping.by_job.values():
@@ -184,24 +190,24 @@ def _check_holders(state: State) -> None:
 
 def _check_notes(state: State) -> None:
     jobs, dead = state.tables.jobs, state.tables.dead
-    gone = [i for i in state.tables.job_notes.by_job if i not in jobs and i not in dead]
-    assert not gone, f"jobs {gone} are gone, and their notes are not"
-    gone = [i for i in state.tables.spending if i not in jobs and i not in dead]
-    assert not gone, f"jobs {gone} are gone, but their costs remain"
+    orphans = [i for i in state.tables.job_notes.by_job if i not in jobs and i not in dead]
+    assert not orphans, f"jobs {orphans} are gone, and their notes are not"
+    orphans = [i for i in state.tables.spending if i not in jobs and i not in dead]
+    assert not orphans, f"jobs {orphans} are gone, but their costs remain"
 
 
 def _check_keys(state: State) -> None:
     tables = state.tables
     waiting = state.timers.keys_waiting()
     for key, unique in tables.uniques.items():
-        live = tables.jobs.get(unique.job_id)
-        flow = tables.workflows.by_id.get(unique.job_id)
-        if unique.expires_ms == 0 and flow is not None:
-            assert stored_key(flow.key) == key, f"unique key {key}: its workflow has another"
+        job = tables.jobs.get(unique.job_id)
+        workflow = tables.workflows.by_id.get(unique.job_id)
+        if unique.expires_ms == 0 and workflow is not None:
+            assert stored_key(workflow.key) == key, f"unique key {key}: its workflow has another"
         elif unique.expires_ms == 0:
-            assert live is not None, f"unique key {key}: its job is gone"
-            assert live.extra is not None, f"unique key {key}: its job does not know it"
-            assert live.extra.unique_key == key, f"unique key {key}: its job has another"
+            assert job is not None, f"unique key {key}: its job is gone"
+            assert job.extra is not None, f"unique key {key}: its job does not know it"
+            assert job.extra.unique_key == key, f"unique key {key}: its job has another"
         else:
             assert UNIQUE + key in waiting, f"unique key {key}: never expires"
     for key in tables.requests:
@@ -210,31 +216,33 @@ def _check_keys(state: State) -> None:
 
 def _check_timers(state: State) -> None:
     """Check that every timer has an owner and that each timer group counts its live members."""
-    wanted: Counter[Timer] = Counter()
+    expected_members: Counter[Timer] = Counter()
     kinds: dict[Timer, int] = {}
 
-    def want(timer: Timer | None, kind: int, jobs: int = 1) -> None:
+    def expect_timer(timer: Timer | None, kind: int, jobs: int = 1) -> None:
         if timer is not None:
-            wanted[timer] += jobs
+            expected_members[timer] += jobs
             assert kinds.setdefault(timer, kind) == kind, "one timer for two purposes"
 
     for shared in shared_timers(state.tables.jobs):
-        want(*shared)
+        expect_timer(*shared)
     for job in state.tables.jobs.all_rows():
-        want(job.timer, OVERDUE if job.state == lifecycle.RUNNING else DUE)
+        expect_timer(job.timer, OVERDUE if job.state == lifecycle.RUNNING else DUE)
         if job.extra is not None:
-            want(job.extra.expire_timer, EXPIRE)
-            want(job.extra.deadline_timer, DEADLINE)
-            want(job.extra.stop_timer, STOP)
+            expect_timer(job.extra.expire_timer, EXPIRE)
+            expect_timer(job.extra.deadline_timer, DEADLINE)
+            expect_timer(job.extra.stop_timer, STOP)
     for row in state.tables.schedules.values():
-        want(row.timer, SCHEDULE)
+        expect_timer(row.timer, SCHEDULE)
         assert row.timer is None or row.timer.due_ms == row.next_fire_ms, f"schedule {row.id}"
         for backfill in row.waiting.backfills.values() if row.waiting is not None else ():
-            want(backfill.timer, BACKFILL)
-    for timer, count in wanted.items():
+            expect_timer(backfill.timer, BACKFILL)
+    for timer, count in expected_members.items():
         group = timer.payload
         assert isinstance(group, TimerGroup)
         assert group.live == count, f"a timer of kind {group.kind}: {group.live} of {count} live"
         assert group.kind == kinds[timer], f"a timer of kind {group.kind} is used as another"
     buckets = state.timers.key_buckets
-    assert len(state.timers.wheel) == len(wanted) + buckets, "the wheel holds forgotten timers"
+    assert len(state.timers.wheel) == len(expected_members) + buckets, (
+        "the wheel holds forgotten timers"
+    )

@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import Shift
 
 LOCKS_MAX, LOCKS_SHARE = 100_000, 1_000
-QUEUED_MAX = 1_000  # waiters per lock
+WAITERS_MAX = 1_000  # waiters per lock
 NAME_CHARACTERS_MAX = 200
-EXTENDED_AT_ONCE = 500
+LOCKS_PER_YIELD = 500
 LATE_MS = 3_000  # an expiry that fires this late means an outage, in which nobody could renew
 PREFIX = "l:"  # prefix of this table's expiry timers
 
@@ -125,20 +125,20 @@ class Locks(Rows[str, Lock]):
     def __init__(self) -> None:
         super().__init__()
         self._rows = self.by_name = PaginatedDict[str, Lock]()
-        self._wanted: dict[str, dict[str, None]] = {}  # owner -> locks that it waits for
+        self._awaited_by_owner: dict[str, dict[str, None]] = {}  # owner -> locks that it waits for
         self.usage = Usage()
 
     def put(self, row: Lock) -> None:
         old = self.by_name.get(row.name)
         if old is None:
             self.usage.add(prefix_owner(row.name))
-        known = old.queue if old is not None else ()
-        if row.queue[: len(known)] != known:
+        old_queue = old.queue if old is not None else ()
+        if row.queue[: len(old_queue)] != old_queue:
             self._forget_waiters(row.name)
-            known = ()
+            old_queue = ()
         self.by_name[row.name] = row
-        for each in row.queue[len(known) :]:
-            self._wanted.setdefault(each.owner, {})[row.name] = None
+        for waiter in row.queue[len(old_queue) :]:
+            self._awaited_by_owner.setdefault(waiter.owner, {})[row.name] = None
 
     def drop(self, name: str) -> None:
         self._forget_waiters(name)
@@ -151,11 +151,11 @@ class Locks(Rows[str, Lock]):
 
     def _forget_waiters(self, name: str) -> None:
         old = self.by_name.get(name)
-        for each in old.queue if old is not None else ():
-            awaited = self._wanted[each.owner]
+        for waiter in old.queue if old is not None else ():
+            awaited = self._awaited_by_owner[waiter.owner]
             del awaited[name]
             if not awaited:
-                del self._wanted[each.owner]
+                del self._awaited_by_owner[waiter.owner]
 
     def has_room(self, name: str, places: int) -> bool:
         row = self.by_name.get(name)
@@ -164,40 +164,40 @@ class Locks(Rows[str, Lock]):
     def find_cycle(self, name: str, owner: str) -> list[str]:
         """Return the locks of the deadlock cycle that would arise if this owner waited for this
         lock, or an empty list."""
-        stuck = self._deadlocked(name, owner)
+        deadlocked = self._deadlocked(name, owner)
         paths, seen = [[name]], {name}
-        while paths and owner in stuck:
+        while paths and owner in deadlocked:
             path = paths.pop()
             for holder in self.by_name[path[-1]].holders:
                 if holder.owner == owner:
                     return path
-                for wanted in stuck.get(holder.owner, ()):
-                    if wanted not in seen:
-                        seen.add(wanted)
-                        paths.append([*path, wanted])
+                for lock_name in deadlocked.get(holder.owner, ()):
+                    if lock_name not in seen:
+                        seen.add(lock_name)
+                        paths.append([*path, lock_name])
         return []
 
     def _deadlocked(self, name: str, owner: str) -> dict[str, list[str]]:
         """Return the owners that would be deadlocked if this owner waited for this lock, with the
         locks that each waits for. An owner can proceed if each lock that it waits for has a holder
         that can proceed."""
-        waits: dict[str, list[str]] = {owner: [*self._wanted.get(owner, ()), name]}
-        found = [owner]
-        for each in found:
-            for wanted in waits[each]:
-                for holder in self.by_name[wanted].holders:
-                    if holder.owner in self._wanted and holder.owner not in waits:
-                        waits[holder.owner] = [*self._wanted[holder.owner]]
-                        found.append(holder.owner)
-        left = -1
-        while left != len(waits):
-            left = len(waits)
-            for each in reversed(found):
-                if each in waits and all(
-                    any(holder.owner not in waits for holder in self.by_name[wanted].holders)
-                    for wanted in waits[each]
+        waits: dict[str, list[str]] = {owner: [*self._awaited_by_owner.get(owner, ()), name]}
+        owners = [owner]
+        for waiter in owners:
+            for lock_name in waits[waiter]:
+                for holder in self.by_name[lock_name].holders:
+                    if holder.owner in self._awaited_by_owner and holder.owner not in waits:
+                        waits[holder.owner] = [*self._awaited_by_owner[holder.owner]]
+                        owners.append(holder.owner)
+        previous_count = -1
+        while previous_count != len(waits):
+            previous_count = len(waits)
+            for waiter in reversed(owners):
+                if waiter in waits and all(
+                    any(holder.owner not in waits for holder in self.by_name[lock_name].holders)
+                    for lock_name in waits[waiter]
                 ):
-                    del waits[each]
+                    del waits[waiter]
         return waits
 
     def expiries(self) -> Iterator[tuple[str, int]]:
@@ -209,13 +209,13 @@ class Locks(Rows[str, Lock]):
     def set_back(self, shift: Shift) -> None:
         for row in list(self.by_name.values()):
             queue = tuple(
-                replace(each, until_ms=shift.due(each.until_ms, shift.from_ms))
+                replace(each, until_ms=shift.correct_due(each.until_ms, shift.from_ms))
                 for each in row.queue
             )
             holders = tuple(
                 replace(
                     each,
-                    expires_ms=shift.due(each.expires_ms, shift.from_ms),
+                    expires_ms=shift.correct_due(each.expires_ms, shift.from_ms),
                     since_ms=shift.correct_past(each.since_ms),
                 )
                 for each in row.holders
@@ -223,15 +223,15 @@ class Locks(Rows[str, Lock]):
             self.by_name[row.name] = replace(row, holders=holders, queue=queue)
 
     def check(self) -> None:
-        wanted: dict[str, dict[str, None]] = {}
+        awaited: dict[str, dict[str, None]] = {}
         for row in self.by_name.values():
             owners = [*(each.owner for each in row.holders), *(each.owner for each in row.queue)]
             assert len(set(owners)) == len(owners), f"lock {row.name}: an owner is listed twice"
             assert row.holders or row.size > 1, f"lock {row.name}: nobody has it"
             assert not row.queue or row.free <= 0, f"lock {row.name}: is free and waited for"
             for each in row.queue:
-                wanted.setdefault(each.owner, {})[row.name] = None
-        assert wanted == self._wanted, "the index of lock waiters is wrong"
+                awaited.setdefault(each.owner, {})[row.name] = None
+        assert awaited == self._awaited_by_owner, "the index of lock waiters is wrong"
 
 
 def _new_token(state: State) -> int:
@@ -268,7 +268,7 @@ def release_job_hold(state: State, name: str, job_id: int, effects: Effects) -> 
     row = state.tables.locks.by_name.get(name)
     holder = row.find(f"job {job_id}") if row is not None else None
     if row is not None and holder is not None and not holder.ttl_ms:
-        _leave(state, row, (holder,), effects)
+        _remove_holders(state, row, (holder,), effects)
 
 
 def _extend(state: State, row: Lock, holder: Holder, ttl_ms: int) -> Holder:
@@ -282,15 +282,15 @@ def _extend(state: State, row: Lock, holder: Holder, ttl_ms: int) -> Holder:
     return new
 
 
-def _leave(state: State, row: Lock, gone: Collection[Holder], effects: Effects) -> None:
+def _remove_holders(state: State, row: Lock, leaving: Collection[Holder], effects: Effects) -> None:
     """Remove these holders from the lock and grant their places to waiters."""
-    holders = tuple(holder for holder in row.holders if holder not in gone)
-    _pass_on(state, replace(row, holders=holders), effects)
+    holders = tuple(holder for holder in row.holders if holder not in leaving)
+    _grant_to_waiters(state, replace(row, holders=holders), effects)
 
 
-def _pass_on(state: State, row: Lock, effects: Effects) -> None:
+def _grant_to_waiters(state: State, row: Lock, effects: Effects) -> None:
     """Grant the free places to the first waiters that have not timed out."""
-    queue = [each for each in row.queue if each.until_ms > state.now_ms]
+    queue = [waiter for waiter in row.queue if waiter.until_ms > state.now_ms]
     count = max(min(row.free, len(queue)), 0)
     row = replace(row, queue=tuple(queue[count:]))
     if row.holders or count or row.size > 1:
@@ -298,10 +298,10 @@ def _pass_on(state: State, row: Lock, effects: Effects) -> None:
     else:
         state.tables.locks.drop(row.name)
     state.lock_changed(row.name)
-    for each in queue[:count]:
-        _grant(state, row, each.owner, each.ttl_ms)
+    for waiter in queue[:count]:
+        _grant(state, row, waiter.owner, waiter.ttl_ms)
         row = state.tables.locks.by_name[row.name]
-        effects.others_ended.append(each.ticket)
+        effects.others_ended.append(waiter.ticket)
 
 
 @reduces(SizeLock)
@@ -315,7 +315,7 @@ def size_lock(state: State, command: SizeLock, effects: Effects) -> Result:
             return Rejected.FULL
         row = Lock(command.name)
     table.put(row)
-    _pass_on(state, replace(row, size=command.size), effects)
+    _grant_to_waiters(state, replace(row, size=command.size), effects)
     return DONE
 
 
@@ -338,30 +338,30 @@ def acquire(state: State, command: AcquireLock, effects: Effects) -> Result:
     elif holder is None and row.free > 0:
         holder = _grant(state, row, owner, ttl_ms)
     else:
-        return _wait(state, row, command)
+        return _enqueue_waiter(state, row, command)
     return Locked(owner, holder.fence, holder.expires_ms)
 
 
-def _wait(state: State, row: Lock, command: AcquireLock) -> Result:
-    first = row.holders[0]
+def _enqueue_waiter(state: State, row: Lock, command: AcquireLock) -> Result:
+    first_holder = row.holders[0]
     if command.until_ms <= state.now_ms or row.find(command.owner) is not None:
-        return Locked(first.owner, 0, first.expires_ms)
+        return Locked(first_holder.owner, 0, first_holder.expires_ms)
     ttl_ms = max(command.ttl_ms, 1)
     queue = [each for each in row.queue if each.until_ms > state.now_ms]
-    known = next((each for each in queue if each.owner == command.owner), None)
-    if known is None:
-        if len(queue) >= QUEUED_MAX:
+    waiter = next((each for each in queue if each.owner == command.owner), None)
+    if waiter is None:
+        if len(queue) >= WAITERS_MAX:
             return Rejected.FULL
         if state.tables.locks.find_cycle(row.name, command.owner):
             return Rejected.CONFLICT
-        known = Waiting(command.owner, ttl_ms, command.until_ms, state.next_job_id)
+        waiter = Waiting(command.owner, ttl_ms, command.until_ms, state.next_job_id)
         state.next_job_id += 1
-        queue.append(known)
+        queue.append(waiter)
     else:  # a repeated request keeps its place
-        until_ms = max(known.until_ms, command.until_ms)
-        queue[queue.index(known)] = replace(known, ttl_ms=ttl_ms, until_ms=until_ms)
+        until_ms = max(waiter.until_ms, command.until_ms)
+        queue[queue.index(waiter)] = replace(waiter, ttl_ms=ttl_ms, until_ms=until_ms)
     state.tables.locks.put(replace(row, queue=tuple(queue)))
-    return Locked(first.owner, 0, first.expires_ms, known.ticket)
+    return Locked(first_holder.owner, 0, first_holder.expires_ms, waiter.ticket)
 
 
 @reduces(RenewLock)
@@ -383,7 +383,7 @@ def release(state: State, command: ReleaseLock, effects: Effects) -> Result:
     if holder is not None:
         if not holder.ttl_ms:
             return Rejected.IN_USE
-        _leave(state, row, (holder,), effects)
+        _remove_holders(state, row, (holder,), effects)
         return DONE
     queue = tuple(each for each in row.queue if each.owner != command.owner)
     if len(queue) == len(row.queue):
@@ -395,22 +395,22 @@ def release(state: State, command: ReleaseLock, effects: Effects) -> Result:
 def expire(state: State, name: str, due_ms: int, effects: Effects) -> None:
     """Handle a lock's expiry timer: remove the holders that have not renewed in time."""
     row = state.tables.locks.by_name.get(name)
-    gone: list[Holder] = []
+    leaving: list[Holder] = []
     for holder in row.holders if row is not None else ():
         if not holder.ttl_ms or key_bucket(holder.expires_ms) != due_ms:
             continue
         if state.now_ms - holder.expires_ms > LATE_MS:
             _extend(state, state.tables.locks.by_name[name], holder, holder.ttl_ms)
         else:
-            gone.append(holder)
-    if gone:
-        _leave(state, state.tables.locks.by_name[name], gone, effects)
+            leaving.append(holder)
+    if leaving:
+        _remove_holders(state, state.tables.locks.by_name[name], leaving, effects)
 
 
-def new_leader(state: State) -> Steps[None]:
+def extend_all_leases(state: State) -> Steps[None]:
     """Give every holder its full time to live again, because none could renew without a leader."""
     for count, row in enumerate(list(state.tables.locks.by_name.values()), 1):
-        if count % EXTENDED_AT_ONCE == 0:
+        if count % LOCKS_PER_YIELD == 0:
             yield
         for holder in row.holders:
             if holder.ttl_ms and holder.expires_ms < state.now_ms + holder.ttl_ms:
@@ -422,13 +422,13 @@ def _audit_view(state: State, command: SizeLock) -> tuple[str, Any]:
     return f"lock {command.name}", {"size": row.size if row is not None else 1}
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Release a deleted tenant's locks, so that a new tenant of that name does not wait for them.
     Below level 12 only their sizes are reset. Running jobs keep their locks."""
     for row in [row for row in state.tables.locks.rows() if row.name.startswith(f"{tenant}.")]:
         if state.level >= LEVEL_12:
-            of_jobs = tuple(holder for holder in row.holders if not holder.ttl_ms)
-            _pass_on(state, replace(row, holders=of_jobs, queue=(), size=1), effects)
+            job_holders = tuple(holder for holder in row.holders if not holder.ttl_ms)
+            _grant_to_waiters(state, replace(row, holders=job_holders, queue=(), size=1), effects)
         elif row.size > 1:
             size_lock(state, SizeLock(row.name, 1), effects)
         yield
@@ -463,11 +463,11 @@ RESOURCE_TYPE = ResourceType(
     audited={SizeLock: "change"},
     audit_view=_audit_view,
     of_tenants=("lock",),
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={
         Rejected.FULL: (
             "conflict",
-            f"At most {QUEUED_MAX:,} owners can wait for one lock, and the cluster holds "
+            f"At most {WAITERS_MAX:,} owners can wait for one lock, and the cluster holds "
             f"{LOCKS_MAX:,} locks. Beyond that, each tenant has a guaranteed share of "
             f"{LOCKS_SHARE:,} locks. Try again when some have been released.",
         )

@@ -85,9 +85,9 @@ class Events(Rows[str, Event]):
         if not self.has_room_for_name(state, name):
             return False
         old = self.by_name.get(name)
-        more = size - (len(old.payload) if old is not None else 0)
-        return more <= 0 or self._bytes.has_room(
-            state, prefix_owner(name), more, limit=BYTES_MAX, share=BYTES_SHARE
+        growth = size - (len(old.payload) if old is not None else 0)
+        return growth <= 0 or self._bytes.has_room(
+            state, prefix_owner(name), growth, limit=BYTES_MAX, share=BYTES_SHARE
         )
 
     def has_room_for_name(self, state: State, name: str) -> bool:
@@ -105,24 +105,24 @@ class Events(Rows[str, Event]):
         if old is not None:
             self._count(old, -1)
 
-    def _count(self, row: Event, step: int) -> None:
+    def _count(self, row: Event, sign: int) -> None:
         owner = prefix_owner(row.name)
-        self._names.add(owner, step)
-        self._bytes.add(owner, step * len(row.payload))
+        self._names.add(owner, sign)
+        self._bytes.add(owner, sign * len(row.payload))
 
     def expiries(self) -> Iterator[tuple[str, int]]:
         return ((PREFIX + row.name, row.expires_ms) for row in self.by_name.values())
 
     def set_back(self, shift: Shift) -> None:
         for row in list(self.by_name.values()):
-            expires_ms = shift.due(row.expires_ms, shift.from_ms)
+            expires_ms = shift.correct_due(row.expires_ms, shift.from_ms)
             self.by_name[row.name] = replace(
                 row, sent_ms=shift.correct_past(row.sent_ms), expires_ms=expires_ms
             )
 
     def check(self) -> None:
-        kept = sum(len(row.payload) for row in self.by_name.values())
-        assert kept == self._bytes.total, "the size of kept events is wrong"
+        payload_bytes = sum(len(row.payload) for row in self.by_name.values())
+        assert payload_bytes == self._bytes.total, "the size of kept events is wrong"
         assert len(self.by_name) == self._names.total, "the count of kept events is wrong"
 
 

@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from msgspec import Meta, Struct
 
 from cluster.machine.access.tenant_task_names import (
-    OF_TENANT,
-    all_tasks,
+    TENANT_SEPARATOR,
     audited_name,
-    own_task,
     task_owner,
+    tenant_task_name,
+    tenant_task_prefix,
 )
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_5
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
 
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 
 CONTROLS_MAX, CONTROLS_SHARE = 10_000, 1_000
 NAME_CHARACTERS_MAX = 200
-EVERY = "*"  # pausing this queue pauses all queues, from level 6 on
+ALL_QUEUES = "*"  # pausing this queue pauses all queues, from level 6 on
 # The queue and task of alert notifications, which still run when everything is paused.
-MESSAGES = ("notifications", "quorate.notify")
+NOTIFICATION_LANE = ("notifications", "quorate.notify")
 
 Kind = Literal["queue", "task"]
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
@@ -46,7 +46,7 @@ class QueueSet(NamedTuple):
     names: frozenset[str] = frozenset()
     beginnings: tuple[str, ...] = ()
 
-    def have(self, queue: str) -> bool:
+    def includes(self, queue: str) -> bool:
         return queue in self.names or queue.startswith(self.beginnings)
 
 
@@ -92,7 +92,7 @@ class Controls(Rows[tuple[str, str], Control]):
         self.queues, self.tasks = PaginatedDict[str, Control](), PaginatedDict[str, Control]()
         self.paused_queues: set[str] = set()
         self.paused_tasks: set[str] = set()
-        self.paused_own: set[str] = set()  # the paused tasks that belong to a tenant
+        self.paused_tenant_tasks: set[str] = set()  # the paused tasks that belong to a tenant
         self.knows_tenants = True  # False before LEVEL_9
         self.usage = Usage()
 
@@ -101,42 +101,44 @@ class Controls(Rows[tuple[str, str], Control]):
 
     def put(self, row: Control) -> None:
         paused = self.paused_queues if row.kind == "queue" else self.paused_tasks
-        is_own = row.kind == "task" and OF_TENANT in row.name
-        for names in (paused, self.paused_own) if is_own else (paused,):
+        is_tenant_task = row.kind == "task" and TENANT_SEPARATOR in row.name
+        for names in (paused, self.paused_tenant_tasks) if is_tenant_task else (paused,):
             if row.paused_ms:
                 names.add(row.name)
             else:
                 names.discard(row.name)
-        named = self.queues if row.kind == "queue" else self.tasks
-        self.usage.add(row.owner, (not row.is_default) - (row.name in named))
+        index = self.queues if row.kind == "queue" else self.tasks
+        self.usage.add(row.owner, (not row.is_default) - (row.name in index))
         if row.is_default:
             self._rows.pop((row.kind, row.name), None)
-            named.pop(row.name, None)
+            index.pop(row.name, None)
         else:
-            self._rows[row.kind, row.name] = named[row.name] = row
+            self._rows[row.kind, row.name] = index[row.name] = row
 
     @property
-    def holds_any(self) -> bool:
+    def has_pauses(self) -> bool:
         return bool(self.paused_queues or self.paused_tasks)
 
     def holds(self, lane: tuple[str, str]) -> bool:
         """Return whether the lane's queue or task is paused."""
-        return lane[0] in self.paused_queues or self.holds_task(lane)
+        return lane[0] in self.paused_queues or self.is_task_paused(lane)
 
-    def holds_task(self, lane: tuple[str, str]) -> bool:
+    def is_task_paused(self, lane: tuple[str, str]) -> bool:
         """Return whether the lane's task is paused, globally or for the queue's tenant."""
         return lane[1] in self.paused_tasks or (
-            self.knows_tenants and bool(self.paused_own) and own_task(lane) in self.paused_own
+            self.knows_tenants
+            and bool(self.paused_tenant_tasks)
+            and tenant_task_name(lane) in self.paused_tenant_tasks
         )
 
-    def stops(self, lane: tuple[str, str]) -> bool:
+    def is_globally_paused(self, lane: tuple[str, str]) -> bool:
         """Return whether the pause of all queues applies to this lane."""
-        return EVERY in self.paused_queues and lane != MESSAGES
+        return ALL_QUEUES in self.paused_queues and lane != NOTIFICATION_LANE
 
     def pauses(self, queue: str, name: str) -> tuple[bool, bool]:
         """Return whether the queue is paused, alone or with all queues, and whether the task is."""
-        is_stopped = self.stops((queue, name))
-        return is_stopped or queue in self.paused_queues, self.holds_task((queue, name))
+        is_stopped = self.is_globally_paused((queue, name))
+        return is_stopped or queue in self.paused_queues, self.is_task_paused((queue, name))
 
     def check(self) -> None:
         for kind, paused in (("queue", self.paused_queues), ("task", self.paused_tasks)):
@@ -144,9 +146,11 @@ class Controls(Rows[tuple[str, str], Control]):
             assert {row.name for row in rows if row.paused_ms} == paused, (
                 f"{kind}s: the index of pauses is wrong"
             )
-            named = self.queues if kind == "queue" else self.tasks
-            assert kind == "queue" or self.paused_own == {n for n in paused if OF_TENANT in n}
-            assert {row.name: row for row in rows} == named, f"the index of {kind}s is wrong"
+            index = self.queues if kind == "queue" else self.tasks
+            assert kind == "queue" or self.paused_tenant_tasks == {
+                n for n in paused if TENANT_SEPARATOR in n
+            }
+            assert {row.name: row for row in rows} == index, f"the index of {kind}s is wrong"
         assert not any(row.is_default for row in self._rows.values()), "an empty control is stored"
 
 
@@ -172,19 +176,19 @@ def set_control(state: State, command: SetControl, effects: Effects) -> Result:
 
 def _audit_view(state: State, command: SetControl) -> tuple[str, Any]:
     row = state.tables.controls.find(command.kind, command.name)
-    shown = {name: getattr(row, name) for name in row.__struct_fields__[2:]}
+    details = {name: getattr(row, name) for name in row.__struct_fields__[2:]}
     return (
         f"{command.kind} {audited_name(state, command.name)}",
-        None if row.is_default else shown,
+        None if row.is_default else details,
     )
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    own: dict[Kind, str] = {"queue": f"{tenant}.", "task": all_tasks(state, tenant)}
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    prefixes: dict[Kind, str] = {"queue": f"{tenant}.", "task": tenant_task_prefix(state, tenant)}
     for row in [*state.tables.controls.rows()]:
-        if row.name.startswith(own[row.kind]):
-            nothing = SetControl(row.kind, row.name, paused=False, note="", jobs_max=0)
-            set_control(state, nothing, effects)
+        if row.name.startswith(prefixes[row.kind]):
+            reset = SetControl(row.kind, row.name, paused=False, note="", jobs_max=0)
+            set_control(state, reset, effects)
             yield
 
 
@@ -195,11 +199,11 @@ RESOURCE_TYPE = ResourceType(
     audited={SetControl: "change"},
     audit_view=_audit_view,
     of_tenants=("queue", "task"),
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={
         Rejected.FULL: (
             "conflict",
-            full_text(
+            table_full_message(
                 "paused or bounded queues and tasks",
                 CONTROLS_MAX,
                 CONTROLS_SHARE,

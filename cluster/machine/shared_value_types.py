@@ -53,12 +53,12 @@ class JobChanges(Struct, array_like=True, frozen=True, gc=False):
 
 def changed_spec(spec: JobSpec, changes: Struct) -> JobSpec:
     """Return the spec with the fields of `changes` that are not None applied to it."""
-    asked = {
+    overrides = {
         name: value
         for name in changes.__struct_fields__
         if name in JobSpec.__struct_fields__ and (value := getattr(changes, name)) is not None
     }
-    return replace(spec, **asked) if asked else spec
+    return replace(spec, **overrides) if overrides else spec
 
 
 class Attempt(Struct, array_like=True, frozen=True, gc=False):

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster.machine.base.reducer_registry import RecordTable, Table
-from cluster.machine.base.snapshot_record_splitting import lists, lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight, lists
 from cluster.machine.durable.step_journal import encode_with_values
 from cluster.machine.durable.table import Functions
 from cluster.machine.feature_level_support import (
@@ -52,7 +52,9 @@ from cluster.machine.time.replicated_timers import (
 
 FORMAT = 1
 _TABLES = Tables().standalone
-PACKED = {section for section, table in _TABLES.items() if isinstance(table, RecordTable)}
+RECORD_TABLE_SECTIONS = {
+    section for section, table in _TABLES.items() if isinstance(table, RecordTable)
+}
 STANDALONE: dict[str, Any] = {
     section: table.record if isinstance(table, RecordTable) else list[table.row]  # type: ignore[name-defined]
     for section, table in _TABLES.items()
@@ -108,7 +110,7 @@ class UniqueEntry(Struct, array_like=True, gc=False):
     results: tuple[tuple[str, int], ...] = ()
 
 
-BODIES: dict[str, type] = {
+RECORD_TYPES: dict[str, type] = {
     "header": Header,
     "queues": list[str],
     "specs": list[JobSpec],
@@ -126,8 +128,8 @@ BODIES: dict[str, type] = {
 RECORD_BYTES_MAX = 1 << 30
 _LENGTH = struct.Struct("<I")
 _envelope = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
-_bodies: dict[str, msgspec.msgpack.Decoder[Any]] = {
-    section: msgspec.msgpack.Decoder(BODIES[section]) for section in SECTIONS
+_record_decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
+    section: msgspec.msgpack.Decoder(RECORD_TYPES[section]) for section in SECTIONS
 }
 
 
@@ -137,7 +139,7 @@ def dump(state: State) -> Iterator[bytes]:
     for section, table in state.tables.standalone.items():
         if not len(table):
             continue
-        if section in PACKED:  # faster than checking the table's type
+        if section in RECORD_TABLE_SECTIONS:  # faster than checking the table's type
             sections[section] = cast(RecordTable, table).records()
         else:
             sections[section] = lists(cast(Table, table).rows())
@@ -157,7 +159,7 @@ def _sections_of(state: State) -> dict[str, Iterable[object]]:
         **job_sections(tables.jobs, specs),
         "schedules": (
             [schedule_entry(row, row.id in state.needs_replan) for row in schedules]
-            for schedules in lists_by_weight(tables.schedules.values(), schedules_weight)
+            for schedules in chunks_by_weight(tables.schedules.values(), schedules_weight)
         ),
         "requests": lists(
             RequestEntry(k, r.fingerprint, r.first, r.count, r.ids, r.expires_ms)
@@ -179,10 +181,11 @@ def _record(section: str, body: object) -> bytes:
 def _header(state: State) -> tuple[object, ...]:
     header = Header(
         FORMAT, state.now_ms, state.epoch, state.digest, state.next_job_id,
-        state.next_worker_id, state.next_schedule_id, state.totals, state.releases, state.missed,
-        state.level, state.awaits_incarnation, state.counts_from, state.first_own_id,
-        state.setbacks, state.leaps, state.version_gone, state.attempts_from, state.tokens_from,
-        state.next_token,
+        state.next_worker_id, state.next_schedule_id, state.totals, state.library_releases,
+        state.missed_occurrences,
+        state.level, state.awaits_incarnation, state.versions_from, state.first_id_after_restore,
+        state.setbacks, state.forward_jumps, state.max_deleted_version, state.attempts_from,
+        state.tokens_from, state.next_token,
     )  # fmt: skip
     fields = msgspec.structs.astuple(header)
     return fields if state.level >= LEVEL_12 else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
@@ -198,7 +201,7 @@ def load(
     loader = Loader(highest_level)
     for section, body in _sections(chunks):
         try:
-            loader.take(section, body)
+            loader.load_record(section, body)
         except (ValueError, TypeError, KeyError, IndexError, OverflowError) as error:
             raise ValueError(f"snapshot section {section!r} is malformed: {error}") from error
         if spill is not None and section == Functions.section:
@@ -233,7 +236,7 @@ def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
         section = "?"
         try:
             section, raw = _envelope.decode(record)
-            decoder = _bodies.get(section)
+            decoder = _record_decoders.get(section)
             if decoder is None:
                 raise ValueError(
                     "the snapshot has an unknown section, probably written by a newer release"
@@ -272,9 +275,9 @@ def _complete_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class Loader:
-    """Loads one snapshot. Call `take` for every section in order, and then `finish`. Both raise
-    ValueError for invalid data, and `take` may also raise KeyError, IndexError, TypeError or
-    OverflowError."""
+    """Loads one snapshot. Call `load_record` for every section in order, and then `finish`. Both
+    raise ValueError for invalid data, and `load_record` may also raise KeyError, IndexError,
+    TypeError or OverflowError."""
 
     def __init__(self, highest_level: int) -> None:
         self._highest_level = highest_level
@@ -283,7 +286,7 @@ class Loader:
         self._specs: list[SpecRow] = []
         self._jobs = JobLoader(self._state, self._specs)
         self._section = -1
-        self._take: dict[str, Callable[[Any], None]] = {
+        self._section_loaders: dict[str, Callable[[Any], None]] = {
             "header": self._header,
             "queues": self._queues,
             "specs": self._intern,
@@ -295,15 +298,15 @@ class Loader:
             "end": self._end,
         }
 
-    def take(self, section: str, body: Any) -> None:
+    def load_record(self, section: str, body: Any) -> None:
         position = SECTIONS.index(section)
-        once = section in {"header", "end"}
-        if position < self._section or (once and position == self._section):
+        is_single = section in {"header", "end"}
+        if position < self._section or (is_single and position == self._section):
             raise ValueError("the snapshot's section is out of order")
         if self._section < 0 and section != "header":
             raise ValueError("the snapshot's header must come first")
         self._section = position
-        self._take[section](body)
+        self._section_loaders[section](body)
 
     def finish(self) -> State:
         """Validate the loaded state, rebuild its counts and timers, and return it."""
@@ -342,12 +345,12 @@ class Loader:
         state.next_worker_id = header.next_worker_id
         state.next_schedule_id = header.next_schedule_id
         state.totals = header.totals
-        state.releases, state.missed = header.releases, header.missed
+        state.library_releases, state.missed_occurrences = header.releases, header.missed
         state.level = header.level
         state.awaits_incarnation = header.awaits_incarnation
-        state.counts_from, state.first_own_id = header.counts_from, header.first_own_id
-        state.setbacks, state.leaps = header.setbacks, header.leaps
-        state.version_gone = header.version_gone
+        state.versions_from, state.first_id_after_restore = header.counts_from, header.first_own_id
+        state.setbacks, state.forward_jumps = header.setbacks, header.leaps
+        state.max_deleted_version = header.version_gone
         state.attempts_from = header.attempts_from or header.counts_from
         state.tokens_from, state.next_token = header.tokens_from, header.next_token
         state.timers.wheel.advance(state.now_ms)  # still empty, and costly to recreate
@@ -398,7 +401,7 @@ class Loader:
         """Fill in each worker's attempt numbers from the job rows, and check that both sides
         agree."""
         tables = self._state.tables
-        held = 0
+        running_count = 0
         for worker in tables.workers.values():
             for job_id in worker.running:
                 job = tables.jobs.row(job_id)
@@ -408,8 +411,8 @@ class Loader:
                         "running on that worker"
                     )
                 worker.running[job_id] = job.attempt
-                held += 1
-        if held != sum(queue.running for queue in tables.queues.values()):
+                running_count += 1
+        if running_count != sum(queue.running for queue in tables.queues.values()):
             raise ValueError("snapshot has running jobs that no worker holds")
 
     def _arm_timers(self) -> None:

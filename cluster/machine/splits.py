@@ -34,8 +34,8 @@ Members = Annotated[
 
 class Split(Struct, array_like=True, frozen=True, gc=False):
     """One split. `members` are the Raft addresses of the new cell's nodes. `cut_ms` is when the
-    tenants changed their cell, or 0 before that. `incarnation` is `State.first_own_id` at the
-    start, which shows whether the cell was restored since.
+    tenants changed their cell, or 0 before that. `incarnation` is `State.first_id_after_restore` at
+    the start, which shows whether the cell was restored since.
 
     The row without a `cell` lists tenants that were removed after a restore."""
 
@@ -106,7 +106,7 @@ class Splits(Rows[int, Split]):
     def current(self) -> Split | None:
         return next((row for row in self._rows.values() if row.stage != "done"), None)
 
-    def cut(self) -> list[Split]:
+    def handed_over(self) -> list[Split]:
         """Return the splits whose tenants have changed their cell."""
         return [row for row in self._rows.values() if row.cut_ms]
 
@@ -128,8 +128,8 @@ def is_founding(state: State) -> bool:
 
 def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = splits(state).current
-    shown = row and {"stage": row.stage, "tenants": row.tenants, "members": row.members}
-    return f"cell {command.cell}", shown
+    details = row and {"stage": row.stage, "tenants": row.tenants, "members": row.members}
+    return f"cell {command.cell}", details
 
 
 RESOURCE_TYPE = ResourceType(

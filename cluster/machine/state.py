@@ -49,7 +49,7 @@ class State:
         self.epoch = 0
         self.digest = 0
         self._wants_fast_paths = True  # a setting of this node, so it is not replicated
-        self.own_folder: Callable[[], str | None] = _no_folder  # this node's: see `SplitOff`
+        self.data_folder: Callable[[], str | None] = _no_folder  # this node's: see `SplitOff`
         self.is_splitting = False  # tenants are leaving, and the node has not reacted yet
         self.is_split_off = False  # this replica is to found a new cell, and applies nothing more
         self.level = BASE_LEVEL
@@ -58,16 +58,20 @@ class State:
         self.next_schedule_id = FIRST_ID
         self.due_schedules: dict[str, None] = {}  # their timer fired, they are not launched yet
         self.awaits_incarnation = False  # restored, and waiting for its first leader
-        self.counts_from = 0  # versions continue after this number
-        self.attempts_from = 0  # attempts of jobs with ids below `first_own_id` continue after it
+        self.versions_from = 0  # versions continue after this number
+        self.attempts_from = (
+            0  # attempts of jobs with ids below `first_id_after_restore` continue after it
+        )
         self.tokens_from = 0  # lower lock tokens were issued before the last restore
         self.next_token = 0  # of locks; 0 until a restore: tokens come from `next_job_id`
-        self.first_own_id = 0
-        self.version_gone = 0  # the highest version of any deleted resource
-        self.releases = ""  # the library releases with which schedules' next runs were computed
-        self.missed: dict[str, int] = {}  # occurrences that did not run, by reason
+        self.first_id_after_restore = 0
+        self.max_deleted_version = 0  # the highest version of any deleted resource
+        self.library_releases = (
+            ""  # the library releases with which schedules' next runs were computed
+        )
+        self.missed_occurrences: dict[str, int] = {}  # occurrences that did not run, by reason
         self.setbacks = 0  # corrections of time, and splits; older batches are refused
-        self.leaps: tuple[Leap, ...] = ()
+        self.forward_jumps: tuple[Leap, ...] = ()
         self.needs_replan: dict[
             str, None
         ] = {}  # schedules whose next occurrence must be recomputed
@@ -77,12 +81,13 @@ class State:
         # Valid within one command, until `overlap.settle`:
         self.runs_ended: list[Job] = []  # runs of schedules
         self.schedules_freed: dict[str, None] = {}  # schedules that may start a waiting run
-        # Within a batch: the cached result of `slots_shared` for each worker.
+        # Within a batch: the cached result of `estimate_slotless_ms` for each worker.
         self.slotless_ms: dict[int, dict[int, int]] = {}
-        self.next_jobs: list[int] = []  # within a batch: jobs made ready by the end of others
+        self.unblocked_jobs: list[int] = []  # within a batch: jobs made ready by the end of others
         self.ready_in_bulk: set[int] = set()  # within a batch: see `operations.ready_individually`
         self.attempts_stopped: list[Stopping] = []  # of cancelled jobs, until `_notify_stopped`
-        # Valid within one command, until `lock_handover.arrange`, and only while jobs need locks:
+        # Valid within one command, until `lock_handover.hand_over_locks`, and only while jobs need
+        # locks:
         self.attempts_ended: list[int] = []
         self.locks_changed: dict[str, None] = {}  # locks that were taken or released
         self.lanes_changed: Iterable[int] = ()  # jobs that may belong in another lock wait queue
@@ -95,9 +100,9 @@ class State:
     @level.setter
     def level(self, level: int) -> None:
         self._level = level
-        self.tables.limits.fills_in = level >= LEVEL_7
+        self.tables.limits.inherits_options = level >= LEVEL_7
         self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= LEVEL_9
-        self.tables.starts.makes_up = level >= LEVEL_11
+        self.tables.starts.catches_up = level >= LEVEL_11
         self.tables.workflows.has_shares = level >= LEVEL_12
         # Below LEVEL_12, a few results depend on how a job is stored, so all replicas must store
         # jobs in the same way.
@@ -108,7 +113,7 @@ class State:
         Call this before any projection is built from the state."""
         self._wants_fast_paths, self.level = False, self._level
         if not self.uses_fast_paths:
-            self.own_all(sorted(self.tables.jobs))
+            self.mutable_jobs(sorted(self.tables.jobs))
 
     @property
     def has_holds(self) -> bool:
@@ -119,17 +124,17 @@ class State:
     @property
     def first_version(self) -> int:
         """The version for a newly created resource. It is higher than that of any deleted one."""
-        return max(self.counts_from, self.version_gone) + 1
+        return max(self.versions_from, self.max_deleted_version) + 1
 
     def first_attempt(self, job_id: int) -> int:
         """Return the number of a job's first attempt, which is above 1 for jobs from a backup."""
-        return self.attempts_from + 1 if job_id < self.first_own_id else 1
+        return self.attempts_from + 1 if job_id < self.first_id_after_restore else 1
 
     def forget_version(self, version: int) -> None:
         """Record the version of a deleted resource, so that a stale version cannot match its
         successor."""
         if self.level >= LEVEL_5:
-            self.version_gone = max(self.version_gone, version)
+            self.max_deleted_version = max(self.max_deleted_version, version)
 
     def make_ready(self, job: Job, state_after: int, effects: Effects) -> None:
         """Move a job to a ready state and announce that it may be assigned."""
@@ -140,13 +145,13 @@ class State:
 
     def mutable_job(self, job_id: int) -> Job | None:
         """Return a live job's row for modification, or None if the job is not live."""
-        return self.tables.jobs.own_all((job_id,), self.timers)[0]
+        return self.tables.jobs.mutable_jobs((job_id,), self.timers)[0]
 
-    def own_all(self, job_ids: Sequence[int]) -> list[Job | None]:
+    def mutable_jobs(self, job_ids: Sequence[int]) -> list[Job | None]:
         """Return `mutable_job` for each of these jobs."""
-        return self.tables.jobs.own_all(job_ids, self.timers)
+        return self.tables.jobs.mutable_jobs(job_ids, self.timers)
 
-    def take_back(self, job: Job) -> Job:
+    def replace_with_copy(self, job: Job) -> Job:
         """Replace a job's row with a copy and return it. Holders of the old row see no more
         changes."""
         row = new_row(job)
@@ -157,7 +162,7 @@ class State:
         if self.tables.lock_queues.by_job:
             self.locks_changed[name] = None
 
-    def leave_worker(self, job: Job) -> None:
+    def release_worker(self, job: Job) -> None:
         """End a running job's attempt: release its timer, its key limits and its worker's slot."""
         if self.tables.lock_queues.by_job:
             self.attempts_ended.append(job.id)
@@ -180,7 +185,7 @@ class State:
             finished = with_spent(tables, finished, is_dead=state_after == lifecycle.FAILED)
         tables.count_by_spec(job.spec_row, job.state, -1)
         job.state = state_after
-        if job.run_at_ms == lifecycle.FOR_JOBS_MS:
+        if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
             job.run_at_ms = self.now_ms  # it was waiting for other jobs
         extra = job.extra
         if extra is not None:

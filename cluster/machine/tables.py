@@ -19,7 +19,7 @@ from sortedcontainers import SortedDict
 from cluster.machine.access.api_keys import Keys, Openings
 from cluster.machine.access.payload_encryption_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
-from cluster.machine.access.tenant_task_names import own_task
+from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.access.tenants import Tenants
 from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.alerts.channels import Channels
@@ -41,14 +41,14 @@ from cluster.machine.jobs.description_and_metadata import JobNotes
 from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKeys
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import KeyRecord, UniqueRecord
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched
+from cluster.machine.jobs.links.notify_dependents_of_job_end import WatcherIndex
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.lock_queues import LockQueues
 from cluster.machine.jobs.per_job_cost_totals import Spending
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, new_row
 from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
 from cluster.machine.limits.circuit_breakers import Breakers
-from cluster.machine.limits.rate_limiters import Starts
+from cluster.machine.limits.rate_limiters import RateLimiters
 from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
 from cluster.machine.mailboxes.table import Mailboxes
@@ -83,26 +83,28 @@ T = TypeVar("T", bound=AnyTable)
 
 # This order determines the sections of snapshots and the counts in digests. Other tables follow by
 # level and name, so a new table needs no entry here.
-FIRST_KINDS: tuple[type[AnyTable], ...] = (
+FIRST_TABLE_CLASSES: tuple[type[AnyTable], ...] = (
     DeadLetters, Workers, Calendars, Controls, Openings, Keys, DependentTable, CallbackTable,
-    Limits, Starts, Audit, WorkflowTable, Locks, JobKeys, LockQueues, Tenants, Checkpoints, Secrets,
-    Events, SignOns, Breakers, Alerts, Channels, Incidents, PayloadKeys, ScheduleLinkTable,
+    Limits, RateLimiters, Audit, WorkflowTable, Locks, JobKeys, LockQueues, Tenants, Checkpoints,
+    Secrets, Events, SignOns, Breakers, Alerts, Channels, Incidents, PayloadKeys, ScheduleLinkTable,
     AuditShares, AuditDefinitions, StoppingJobs,
 )  # fmt: skip
-COUNTED_APART = 3  # the first three tables are not part of `rare_counts`
+SEPARATELY_COUNTED = 3  # the first three tables are not part of `digest_row_counts`
 _LEVELS = {
     kind: resource_type.level_of(kind)
     for resource_type in RESOURCE_TYPES
     for kind in resource_type.tables
 }
-_LATER = sorted(_LEVELS.keys() - {*FIRST_KINDS}, key=lambda kind: (_LEVELS[kind], kind.__name__))
-KINDS = (*FIRST_KINDS, *_LATER)
-MADE_ALONE = [
+_LATER_TABLE_CLASSES = sorted(
+    _LEVELS.keys() - {*FIRST_TABLE_CLASSES}, key=lambda kind: (_LEVELS[kind], kind.__name__)
+)
+KINDS = (*FIRST_TABLE_CLASSES, *_LATER_TABLE_CLASSES)
+INDEPENDENT_TABLE_CLASSES = [
     kind
     for kind in KINDS
     if kind not in (StoppingJobs, DependentTable, CallbackTable, WorkflowTable, Callers, Mailboxes)
 ]
-_SINCE = [_LEVELS[kind] for kind in KINDS]
+_FIRST_LEVELS = [_LEVELS[kind] for kind in KINDS]
 
 QUEUES_IDLE_MAX = 1_000  # idle queues stay listed, but one-off names must not accumulate
 
@@ -187,14 +189,14 @@ class Waiting(Struct, gc=False):
     backfills: dict[int, Backfill]
 
 
-def nominals(values: Iterable[int] = ()) -> array[int]:
+def nominal_times(values: Iterable[int] = ()) -> array[int]:
     """Return nominal times as a compact array, because thousands of schedules may each have
     many."""
     return array("q", values)
 
 
 def new_waiting() -> Waiting:
-    return Waiting(nominals(), nominals(), [], {})
+    return Waiting(nominal_times(), nominal_times(), [], {})
 
 
 class ScheduleRow(Struct, gc=False):
@@ -280,7 +282,7 @@ class Tables:
         self.runs: dict[str, dict[int, None]] = {}
         self.tenants_running: dict[str, int] = {}  # running jobs per limited tenant or tenant task
         # Tables that save, load and check themselves. Some depend on other tables.
-        self.watched = Watched()
+        self.watched = WatcherIndex()
         self.stopping = StoppingJobs()
         self.dependents = DependentTable(self.watched)
         self.callbacks = CallbackTable(self.watched)
@@ -295,12 +297,14 @@ class Tables:
             Callers: self.callers,
             Mailboxes: self.mailboxes,
         }
-        self._by_class.update(zip(MADE_ALONE, map(call, MADE_ALONE), strict=True))
+        self._by_class.update(
+            zip(INDEPENDENT_TABLE_CLASSES, map(call, INDEPENDENT_TABLE_CLASSES), strict=True)
+        )
         tables: list[AnyTable] = [*map(self._by_class.__getitem__, KINDS)]
         self.standalone = {table.section: table for table in tables}
         # Shortcuts to the most used tables.
         self.dead, self.workers, self.calendars = self[DeadLetters], self[Workers], self[Calendars]
-        self.controls, self.limits, self.starts = self[Controls], self[Limits], self[Starts]
+        self.controls, self.limits, self.starts = self[Controls], self[Limits], self[RateLimiters]
         self.access, self.keys, self.tenants = self[Openings], self[Keys], self[Tenants]
         self.job_keys, self.lock_queues, self.locks = self[JobKeys], self[LockQueues], self[Locks]
         self.job_notes, self.spending = self[JobNotes], self[Spending]
@@ -314,23 +318,25 @@ class Tables:
         self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]
         # A table enters the digest only from its own level on, so that a release with more tables
         # computes the same digests as older ones until the level is raised.
-        self.by_level = [*zip(_SINCE, tables, strict=True)][COUNTED_APART:]
+        self.by_level = [*zip(_FIRST_LEVELS, tables, strict=True)][SEPARATELY_COUNTED:]
         # Splits are left out, because the digest has their results and the placements.
-        del self.by_level[KINDS.index(Splits) - COUNTED_APART]
-        self._counted: list[Sized] = []
-        self._counted_level = 0
+        del self.by_level[KINDS.index(Splits) - SEPARATELY_COUNTED]
+        self._digest_tables: list[Sized] = []
+        self._digest_tables_level = 0
 
-    def __getitem__(self, kind: type[T]) -> T:
+    def __getitem__(self, table_class: type[T]) -> T:
         """Return the table of this class."""
-        table: T = self._by_class[kind]
+        table: T = self._by_class[table_class]
         return table
 
-    def rare_counts(self, level: int) -> list[int]:
+    def digest_row_counts(self, level: int) -> list[int]:
         """Return the row count of each table that is part of the digest at this level."""
-        if level != self._counted_level:  # cached, because this is called often
-            self._counted = [counted(table) for since, table in self.by_level if since <= level]
-            self._counted_level = level
-        return [*map(len, self._counted)]
+        if level != self._digest_tables_level:  # cached, because this is called often
+            self._digest_tables = [
+                counted(table) for first_level, table in self.by_level if first_level <= level
+            ]
+            self._digest_tables_level = level
+        return [*map(len, self._digest_tables)]
 
     def expiries(self) -> Iterator[tuple[str, int]]:
         """Yield the prefixed key and expiry time of every expiring row, except idempotency and
@@ -421,37 +427,39 @@ class Tables:
             tenant, dot, _ = queue.name.partition(".")
             if dot and tenant in counted:
                 counted[tenant] += queue.running
-        if self.limits.own_tasks:
+        if self.limits.tenant_tasks:
             rows = [self.jobs.rows_of(worker.running) for worker in self.workers.values()]
-            running = Counter(own_task(job.spec_row.lane) for job in chain.from_iterable(rows))
-            counted.update({name: running[name] for name in self.limits.own_tasks})
+            running = Counter(
+                tenant_task_name(job.spec_row.lane) for job in chain.from_iterable(rows)
+            )
+            counted.update({name: running[name] for name in self.limits.tenant_tasks})
 
-    def count_tenant(self, spec_row: SpecRow, step: int) -> None:
-        """Add `step` to the running counts of this spec's tenant and task, if they have limits."""
+    def count_tenant(self, spec_row: SpecRow, delta: int) -> None:
+        """Add `delta` to the running counts of this spec's tenant and task, if they have limits."""
         tenant, dot, _ = spec_row.lane[0].partition(".")
         counted = self.tenants_running
         if not dot:
             return
         if is_limited := tenant in counted:
-            counted[tenant] += step
-        if len(counted) > is_limited and (name := own_task(spec_row.lane)) in counted:
-            counted[name] += step
+            counted[tenant] += delta
+        if len(counted) > is_limited and (name := tenant_task_name(spec_row.lane)) in counted:
+            counted[name] += delta
 
-    def count(self, row: Job, state: int, step: int) -> None:
+    def count(self, row: Job, state: int, delta: int) -> None:
         """Update the queue's counts for a job that enters (+1) or leaves (-1) `state`."""
-        self.count_by_spec(row.spec_row, state, step)
+        self.count_by_spec(row.spec_row, state, delta)
 
-    def count_by_spec(self, spec_row: SpecRow, state: int, step: int) -> None:
-        """Add `step` to the number of jobs of this spec in `state`."""
+    def count_by_spec(self, spec_row: SpecRow, state: int, delta: int) -> None:
+        """Add `delta` to the number of jobs of this spec in `state`."""
         queue = spec_row.queue
         if state == lifecycle.READY:
-            queue.ready += step
+            queue.ready += delta
         elif state == lifecycle.RUNNING:
-            queue.running += step
-            spec_row.task.running += step
+            queue.running += delta
+            spec_row.task.running += delta
             if self.tenants_running:
-                self.count_tenant(spec_row, step)
+                self.count_tenant(spec_row, delta)
         elif state == lifecycle.SCHEDULED:
-            queue.scheduled += step
+            queue.scheduled += delta
         elif state == lifecycle.RETRYING:
-            queue.retrying += step
+            queue.retrying += delta

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.access.tenant_task_names import named
+from cluster.machine.access.tenant_task_names import qualified_name
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
@@ -42,7 +42,7 @@ def row_name(tenant: str, task: str) -> str:
 def _settings_name(name: str) -> str:
     """Return the name that pauses and limits use for the task of this row."""
     prefix, _, task = name.partition(":")
-    return named(prefix.removesuffix("."), task) if prefix else task
+    return qualified_name(prefix.removesuffix("."), task) if prefix else task
 
 
 class PutDeclaration(Put[Declaration], array_like=True, frozen=True, gc=False, tag=218):

@@ -24,7 +24,7 @@ from cluster.machine.base.named_resources import (
 )
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count, Ms
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import Shift
 
 VERSIONS_MAX = 100  # per template, not counting tagged versions and the active one
-KEPT_BYTES_MAX = 4 << 20  # for all versions of one template
+TEMPLATE_BYTES_MAX = 4 << 20  # for all versions of one template
 ACTIVATIONS_MAX = 100
 TAGS_MAX = 100
 SHARED_MAX = 100
@@ -154,7 +154,7 @@ class Templates(NamedRows[Template]):
         super().drop(name)
 
     def records(self) -> Iterator[list[Template]]:
-        return lists_by_weight(self.rows(), _weight)
+        return chunks_by_weight(self.rows(), _weight)
 
     def skip_versions(self, count: int) -> None:
         """Do nothing after a restore, because a template version is also identified by its
@@ -192,7 +192,7 @@ def templates(state: State) -> Templates:
     return state.tables[Templates]
 
 
-def _activated(row: Template, activation: Activation) -> Template:
+def _with_activation(row: Template, activation: Activation) -> Template:
     activations = (*row.activations, activation)[-ACTIVATIONS_MAX:]
     return replace(row, activations=activations, changed_ms=activation.at_ms)
 
@@ -200,13 +200,13 @@ def _activated(row: Template, activation: Activation) -> Template:
 def _pruned(row: Template) -> Template:
     """Return the template without the oldest versions that exceed the limits. Active and tagged
     versions are kept."""
-    used, kept, size = {row.active, *row.tags.values()}, list[TemplateVersion](), 0
-    for each in reversed(row.versions):
-        size += len(each.content)
+    pinned, kept, size = {row.active, *row.tags.values()}, list[TemplateVersion](), 0
+    for version in reversed(row.versions):
+        size += len(version.content)
         is_newest = not kept
-        has_room = len(kept) < VERSIONS_MAX and size <= KEPT_BYTES_MAX
-        if is_newest or has_room or each.number in used:
-            kept.append(each)
+        has_room = len(kept) < VERSIONS_MAX and size <= TEMPLATE_BYTES_MAX
+        if is_newest or has_room or version.number in pinned:
+            kept.append(version)
     return replace(row, versions=tuple(reversed(kept)))
 
 
@@ -222,16 +222,18 @@ def store_template(state: State, command: StoreTemplate, effects: Effects) -> Re
     )
     if is_full or (command.source not in ("", *old.tags) and len(old.tags) >= TAGS_MAX):
         return Rejected.FULL
-    known = next((each for each in old.versions if each.digest == command.digest), None)
-    row, number = old, known.number if known is not None else 0
-    if known is not None and old.tags.get(command.source) == number:
+    existing = next((each for each in old.versions if each.digest == command.digest), None)
+    row, number = old, existing.number if existing is not None else 0
+    if existing is not None and old.tags.get(command.source) == number:
         return DONE  # keeps any rollback that was made since
-    if known is None:
+    if existing is None:
         number = old.versions[-1].number + 1 if old.versions else 1
-        new = TemplateVersion(number, command.digest, command.content, state.now_ms, command.by)
-        row = replace(old, versions=(*old.versions, new), changed_ms=state.now_ms)
+        new_version = TemplateVersion(
+            number, command.digest, command.content, state.now_ms, command.by
+        )
+        row = replace(old, versions=(*old.versions, new_version), changed_ms=state.now_ms)
     if not command.is_draft and number != old.active:
-        row = _activated(row, Activation(number, state.now_ms, command.by, command.reason))
+        row = _with_activation(row, Activation(number, state.now_ms, command.by, command.reason))
     if command.source:
         row = replace(row, tags={**row.tags, command.source: number}, changed_ms=state.now_ms)
     if row is not old:
@@ -249,7 +251,7 @@ def activate_template(state: State, command: ActivateTemplate, effects: Effects)
         return Rejected.STALE_VERSION
     if command.number != row.active:
         activation = Activation(command.number, state.now_ms, command.by, command.reason)
-        table.put(_activated(row, activation))
+        table.put(_with_activation(row, activation))
     return DONE
 
 
@@ -292,7 +294,7 @@ def delete_template(state: State, command: DeleteTemplate, effects: Effects) -> 
     return DONE
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a deleted tenant's templates and its access to shared ones, because its name may be
     reused."""
     yield from forget_named(Templates)(state, tenant, effects)
@@ -320,7 +322,7 @@ RESOURCE_TYPE = ResourceType(
     },
     shown=_audit_fields,
     of_tenants=("template",),
-    forget=_forget,
+    forget=_forget_tenant,
     sealed={StoreTemplate: ("content",)},
     refusals={
         **named_refusals("template", "unknown_template", Templates),

@@ -20,11 +20,11 @@ from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.gate_facts import add_gate_facts, gate_facts
 from cluster.machine.jobs.keys.limit_key_table import JobKey
 from cluster.machine.jobs.storage.listing import (
-    Kinds,
+    MatchingSpecs,
     job_ids,
     job_ids_in_steps,
     running,
-    still_fitting,
+    still_matching,
 )
 from cluster.machine.limits.circuit_breakers import Breaker, breaker_of
 from cluster.machine.limits.table import Limit, Subject
@@ -94,7 +94,7 @@ class JobView(Struct, gc=False):
     keys: tuple[JobKey, ...] = ()
     wants: Wants | None = None  # what it requires of its worker
     locks: tuple[str, ...] = ()  # set only when a single job is looked up
-    unmet: str = ""  # why no registered worker can meet `matches_spec`
+    unmet: str = ""  # why no registered worker can meet `wants`
     is_room: bool = True  # False: all workers that could take it are full
     needs_lock: bool = False  # it waits for locks
     is_away: bool = False  # its durable function is suspended
@@ -118,14 +118,15 @@ class JobFilter(Struct, frozen=True, gc=False):
     queue: str = ""
     name: str = ""
     tag: str = ""
-    schedule_id: str = ""  # this and the next field are not in the spec: see `fits`
+    # this and the next field are not in the spec: see `matches_age_and_schedule`
+    schedule_id: str = ""
     created_before_ms: int = 0
     queues: QueueSet | None = None  # the queues that the caller may see; None: all
     tags: frozenset[str] = frozenset()  # a job needs any one of these; empty: no condition
     notes: Search | None = None
 
     def is_of(self, queue: str) -> bool:
-        return self.queue in ("", queue) and (self.queues is None or self.queues.have(queue))
+        return self.queue in ("", queue) and (self.queues is None or self.queues.includes(queue))
 
     def fits(self, created_ms: int, schedule_id: str) -> bool:
         """Return whether a job passes the criteria that `matches_spec` cannot check from its
@@ -135,8 +136,8 @@ class JobFilter(Struct, frozen=True, gc=False):
 
     def live_states(self) -> set[int]:
         """Return the states of live jobs that match the status criterion."""
-        found = {s for s, status in lifecycle.STATUS.items() if self.status in ("", status)}
-        return set() if all(map(lifecycle.is_finished, found)) else found
+        states = {s for s, status in lifecycle.STATUS.items() if self.status in ("", status)}
+        return set() if all(map(lifecycle.is_finished, states)) else states
 
     def matches_spec(self, spec: JobSpec) -> bool:
         return (
@@ -158,7 +159,7 @@ class JobFilter(Struct, frozen=True, gc=False):
         )
 
 
-def _live(job: Job) -> JobView:
+def _live_view(job: Job) -> JobView:
     view = JobView(
         job.id,
         job.spec_row.spec,
@@ -181,14 +182,17 @@ def _live(job: Job) -> JobView:
             # Show the last attempt that has an error. Released attempts have none, and a worker may
             # leave the type empty.
             failed = (a for a in reversed(extra.attempts) if a.error_type or a.error_message)
-            last = next(failed, None)
-            if last is not None:
-                view.error_type, view.error_message = last.error_type, last.error_message
+            last_failure = next(failed, None)
+            if last_failure is not None:
+                view.error_type, view.error_message = (
+                    last_failure.error_type,
+                    last_failure.error_message,
+                )
     return view
 
 
-def _dead(dead: DeadJob) -> JobView:
-    view = _live(dead.job)
+def _dead_view(dead: DeadJob) -> JobView:
+    view = _live_view(dead.job)
     view.finished_ms = dead.finished_ms
     view.error_type, view.error_message = dead.error_type, dead.error_message
     view.log = dead.log
@@ -200,7 +204,7 @@ def job(state: State, job_id: int) -> JobView | None:
     row, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
     if row is None and dead is None:
         return None
-    view = _live(row) if row is not None else _dead(dead)
+    view = _live_view(row) if row is not None else _dead_view(dead)
     add_gate_facts(state, [view])
     return _with_locks(state, view)
 
@@ -214,9 +218,9 @@ def queue_of(state: State, job_id: int) -> str | None:
 
 
 def _with_locks(state: State, view: JobView) -> JobView:
-    turn = state.tables.lock_queues.get(view.id)
-    if turn is not None:
-        view.locks = turn.locks
+    lock_request = state.tables.lock_queues.get(view.id)
+    if lock_request is not None:
+        view.locks = lock_request.locks
     return view
 
 
@@ -227,23 +231,27 @@ def key_holder(state: State, unique_key: str) -> int:
     return 0 if record is None else record.job_id
 
 
-def is_known(state: State, job_id: int) -> bool:
+def was_issued(state: State, job_id: int) -> bool:
     """Return whether the cluster has ever issued this id."""
     return 0 < job_id < state.next_job_id
 
 
 def jobs(
-    state: State, wanted: JobFilter, before_id: int, limit: int, kinds: Kinds | None = None
+    state: State,
+    job_filter: JobFilter,
+    before_id: int,
+    limit: int,
+    kinds: MatchingSpecs | None = None,
 ) -> list[JobView]:
     """Return the live jobs with ids below `before_id` (0: from the newest), newest first."""
-    ids = job_ids(state, wanted, before_id, limit, kinds, scan_limit=None)
-    return [_live(state.tables.jobs[job_id]) for job_id in ids or ()]
+    ids = job_ids(state, job_filter, before_id, limit, kinds, scan_limit=None)
+    return [_live_view(state.tables.jobs[job_id]) for job_id in ids or ()]
 
 
-def jobs_of(state: State, ids: Iterable[int], wanted: JobFilter) -> list[JobView]:
+def jobs_of(state: State, ids: Iterable[int], job_filter: JobFilter) -> list[JobView]:
     """Return the views of the given jobs that are live and match the filter."""
     rows = (row for i in ids if (row := state.tables.jobs.get(i)) is not None)
-    return [_live(row) for row in rows if wanted.matches(row.state, row.spec_row.spec)]
+    return [_live_view(row) for row in rows if job_filter.matches(row.state, row.spec_row.spec)]
 
 
 def is_over(state: State, job_id: int) -> bool:
@@ -252,34 +260,36 @@ def is_over(state: State, job_id: int) -> bool:
     return job_id not in state.tables.jobs and job_id not in state.tables.dead
 
 
-def known_of(state: State, ids: Iterable[int], wanted: JobFilter) -> dict[int, JobView | None]:
+def views_by_id(
+    state: State, ids: Iterable[int], job_filter: JobFilter
+) -> dict[int, JobView | None]:
     """Map each of these ids that is live or a dead letter to its view, or to None if it does not
     match."""
-    found: dict[int, JobView | None] = {}
+    views: dict[int, JobView | None] = {}
     for job_id in ids:
         row, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
         if row is None and dead is None:
             continue
-        view = _live(row) if row is not None else _dead(dead)
+        view = _live_view(row) if row is not None else _dead_view(dead)
         view.notes = state.tables.job_notes.of(job_id)
-        found[job_id] = view if wanted.fits_now(view) else None
-    return found
+        views[job_id] = view if job_filter.fits_now(view) else None
+    return views
 
 
-def dead_jobs(state: State, wanted: JobFilter, before_id: int, limit: int) -> list[JobView]:
+def dead_jobs(state: State, job_filter: JobFilter, before_id: int, limit: int) -> list[JobView]:
     """Return the dead letters with ids below `before_id` (0: from the newest), newest first."""
-    found = []
+    views = []
     maximum = before_id or None
     for job_id in state.tables.dead.irange(maximum=maximum, inclusive=(True, False), reverse=True):
         dead = state.tables.dead[job_id]
-        if wanted.matches(lifecycle.FAILED, dead.job.spec_row.spec):
-            found.append(_dead(dead))
-            if len(found) >= limit:
+        if job_filter.matches(lifecycle.FAILED, dead.job.spec_row.spec):
+            views.append(_dead_view(dead))
+            if len(views) >= limit:
                 break
-    return found
+    return views
 
 
-def dead_mark(state: State) -> tuple[int, ...]:
+def dead_cache_key(state: State) -> tuple[int, ...]:
     """Return a cache key that changes whenever the dead letters do. The totals distinguish a state
     loaded from a snapshot from an earlier state at the same memory address."""
     totals, dead = state.totals, state.tables.dead
@@ -302,31 +312,33 @@ def schedule_runs(
     jobs, ids = state.tables.jobs, state.tables.runs.get(schedule_id, ())
     live = (i for i in sorted(ids, reverse=True) if i in jobs)  # skips runs that are stopping
     rows = (jobs[i] for i in live if not before_id or i < before_id)
-    wanted = (
+    matching = (
         row for row in rows if row.extra is not None and nominal_ms in (None, row.extra.nominal_ms)
     )
-    return [_live(row) for row in islice(wanted, limit)]
+    return [_live_view(row) for row in islice(matching, limit)]
 
 
 def live_counts(
     state: State,
-    wanted: JobFilter,
-    sees: Callable[[str], bool] = lambda queue: True,
-    kinds: Kinds | None = None,
+    job_filter: JobFilter,
+    is_visible: Callable[[str], bool] = lambda queue: True,
+    kinds: MatchingSpecs | None = None,
 ) -> tuple[int, int]:
     """Return the numbers of pending and running jobs that match the filter's queue, task and tag.
-    Only queues for which `sees` is true are counted."""
+    Only queues for which `is_visible` is true are counted."""
     tables = state.tables
-    if not wanted.name and not wanted.tag:  # the queues' own counters suffice
-        names = [wanted.queue] if wanted.queue else tables.queues
-        rows = [queue(state, name) for name in names if sees(name)]
+    if not job_filter.name and not job_filter.tag:  # the queues' own counters suffice
+        names = [job_filter.queue] if job_filter.queue else tables.queues
+        rows = [queue(state, name) for name in names if is_visible(name)]
         pending = sum([row.scheduled + row.ready + row.retrying for row in rows])
         return pending, sum([row.running for row in rows])
-    seen = [
-        row for row in (kinds or Kinds(state, wanted)).latest(state) or () if sees(row.spec.queue)
+    spec_rows = [
+        row
+        for row in (kinds or MatchingSpecs(state, job_filter)).latest(state) or ()
+        if is_visible(row.spec.queue)
     ]
-    busy = len(running(state.tables, seen))
-    return sum([row.jobs for row in seen]) - busy, busy
+    running_jobs = len(running(state.tables, spec_rows))
+    return sum([row.jobs for row in spec_rows]) - running_jobs, running_jobs
 
 
 def queues(state: State) -> list[QueueView]:
@@ -375,7 +387,7 @@ def has_task(state: State, name: str) -> bool:
         or name in tables.controls.tasks
         or name in tables.limits.tasks
         or name in declarations(state).tasks
-        or tables.workers.force.takers("", name) > 0
+        or tables.workers.totals.serving_count("", name) > 0
     )
 
 
@@ -385,7 +397,7 @@ def has_breakers(state: State) -> bool:
     return tables.limits.breakers > 0 or len(tables.breakers) > 0
 
 
-def running_with(state: State, subject: Subject) -> int:
+def running_count(state: State, subject: Subject) -> int:
     """Return the number of running jobs with this key value."""
     return state.tables.job_keys.runs(subject)
 

@@ -15,10 +15,10 @@ STAGES = (
     "queries of finished jobs are slowed down",
     "new jobs are refused",
 )
-HELD_FROM = 8  # the most urgent priority that is held back
-REACHED_S, LEFT_S = 3.0, 5.0  # how long the load must persist to enter or leave a stage
-LEFT_SHARE = 0.5  # A stage is left below this fraction of the wait that triggers it.
-SLOW_FROM, SLOW_S = 2, 0.5  # from this stage on, each query is delayed by this time
+HELD_PRIORITY_MIN = 8  # the most urgent priority that is held back
+STAGE_ENTER_S, STAGE_EXIT_S = 3.0, 5.0  # how long the load must persist to enter or leave a stage
+STAGE_EXIT_FRACTION = 0.5  # A stage is left below this fraction of the wait that triggers it.
+QUERY_DELAY_STAGE, QUERY_DELAY_S = 2, 0.5  # from this stage on, each query is delayed by this time
 RETRY_MIN_S, RETRY_MAX_S = 5, 60
 
 
@@ -31,15 +31,15 @@ class Overload:
 
     def __init__(self, wait_s: float) -> None:
         self.forced: int | None = None
-        self._wait_s = wait_s
-        self._reached = 0
+        self._threshold_s = wait_s
+        self._measured_stage = 0
         self._high_since_s: float | None = None
         self._low_since_s = 0.0
         self._waited_s = 0.0
 
     @property
     def stage(self) -> int:
-        return self._reached if self.forced is None else self.forced
+        return self._measured_stage if self.forced is None else self.forced
 
     @property
     def waited_s(self) -> float:
@@ -49,27 +49,27 @@ class Overload:
     @property
     def retry_after_s(self) -> int:
         """The Retry-After for refused jobs. No stage can be left sooner."""
-        return min(max(round(LEFT_S + self._waited_s), RETRY_MIN_S), RETRY_MAX_S)
+        return min(max(round(STAGE_EXIT_S + self._waited_s), RETRY_MIN_S), RETRY_MAX_S)
 
     def note(self, waited_s: float, now_s: float) -> bool:
         """Record how long a command waited. Return whether the stage has changed."""
         self._waited_s = waited_s
-        if not self._wait_s:
+        if not self._threshold_s:
             return False
-        if waited_s >= self._wait_s * (self._reached + 1):
+        if waited_s >= self._threshold_s * (self._measured_stage + 1):
             self._low_since_s = now_s
             if self._high_since_s is None:
                 self._high_since_s = now_s
-            if now_s - self._high_since_s >= REACHED_S and self._reached < STAGE_MAX:
-                self._reached += 1
+            if now_s - self._high_since_s >= STAGE_ENTER_S and self._measured_stage < STAGE_MAX:
+                self._measured_stage += 1
                 self._high_since_s = now_s
                 return True
             return False
         self._high_since_s = None
-        if waited_s > self._wait_s * self._reached * LEFT_SHARE:
+        if waited_s > self._threshold_s * self._measured_stage * STAGE_EXIT_FRACTION:
             self._low_since_s = now_s
-        elif self._reached and now_s - self._low_since_s >= LEFT_S:
-            self._reached -= 1
+        elif self._measured_stage and now_s - self._low_since_s >= STAGE_EXIT_S:
+            self._measured_stage -= 1
             self._low_since_s = now_s
             return True
         return False
@@ -81,4 +81,4 @@ class Overload:
 
     def clear(self) -> None:
         """Reset the stage when this node stops leading."""
-        self.forced, self._reached, self._high_since_s = None, 0, None
+        self.forced, self._measured_stage, self._high_since_s = None, 0, None

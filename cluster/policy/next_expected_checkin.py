@@ -13,5 +13,5 @@ def expected_ms(plan: Plan, name: str, after_ms: int, calendars: Calendars) -> i
     measured from `after_ms`."""
     if every_ms := plan.triggers[0].every_ms:
         return after_ms + every_ms
-    found = next_occurrence(plan, name, after_ms, calendars)
-    return NEVER_MS if found is None else found.nominal_ms
+    occurrence = next_occurrence(plan, name, after_ms, calendars)
+    return NEVER_MS if occurrence is None else occurrence.nominal_ms

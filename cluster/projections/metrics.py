@@ -57,11 +57,11 @@ class HistogramMs:
             self.observe(value_ms, len(list(same)) * times)
 
     def family(self, name: str, help_text: str) -> Metric:
-        buckets, running = [], 0
+        buckets, cumulative = [], 0
         for bound_ms, count in zip(BUCKETS_MS, self.counts, strict=False):
-            running += count
-            buckets.append((str(bound_ms / 1000), float(running)))
-        buckets.append(("+Inf", float(running + self.counts[-1])))
+            cumulative += count
+            buckets.append((str(bound_ms / 1000), float(cumulative)))
+        buckets.append(("+Inf", float(cumulative + self.counts[-1])))
         return histogram(name, help_text, buckets, self.sum_ms / 1000)
 
 
@@ -83,12 +83,14 @@ class Metrics:
         self._wait = HistogramMs()
         self._schedule_lag = HistogramMs()
         self._reads: Counter[str] = Counter()
-        self._plain: list[Samples] = []
+        self._unlabelled: list[Samples] = []
         self._labelled: list[tuple[str, str, str, Samples]] = []
         self._sources: list[Callable[[], Writer]] = []
         self._loop_lag = HistogramMs()
         self.observe_lag_ms = self._loop_lag.observe
-        self._writing = asyncio.Lock()  # concurrent rendering threads would starve the event loop
+        self._render_lock = (
+            asyncio.Lock()
+        )  # concurrent rendering threads would starve the event loop
 
     def feed(self, effects: Effects) -> None:
         if self.is_catching_up and self._state().now_ms < self._started_ms:
@@ -97,8 +99,10 @@ class Metrics:
             self._wait.observe_all([job.started_ms - job.run_at_ms for job in jobs], times)
         ended = effects.jobs_finished
         # A job that ended while waiting for a retry was not running, so it has no duration.
-        if (gone := effects.jobs_withdrawn) and (waited := {j.id for j in gone if j.started_ms}):
-            ended = Ended(each for each in ended if each.job.id not in waited)
+        if (withdrawn := effects.jobs_withdrawn) and (
+            retrying_ids := {j.id for j in withdrawn if j.started_ms}
+        ):
+            ended = Ended(each for each in ended if each.job.id not in retrying_ids)
         for first, count in ended.similar_runs():
             if first.job.started_ms and first.job.state != lifecycle.CANCELLED:
                 self._duration.observe(first.finished_ms - first.job.started_ms, count)
@@ -111,16 +115,16 @@ class Metrics:
 
     def add_gauges(self, samples: Samples) -> None:
         """Registers gauges without labels. `samples` returns their values by name."""
-        self._plain.append(samples)
+        self._unlabelled.append(samples)
 
     def add_gauge(self, name: str, help_text: str, label: str, samples: Samples) -> None:
         """Registers a gauge with one label. `samples` returns its values by label value."""
         self._labelled.append((name, help_text, label, samples))
 
-    def add_source(self, take: Callable[[], Writer]) -> None:
-        """Registers a source of metrics. `take` collects data on the event loop and returns a
+    def add_source(self, collect: Callable[[], Writer]) -> None:
+        """Registers a source of metrics. `collect` collects data on the event loop and returns a
         function that builds the metrics in a thread."""
-        self._sources.append(take)
+        self._sources.append(collect)
 
     def render(self) -> bytes:
         """Returns the current metrics in Prometheus' text format."""
@@ -132,44 +136,44 @@ class Metrics:
         await load()
         state = self._state()
         queues = None if self.is_catching_up else views.queue_counts(state)
-        own = list(self._node_metrics(state))
+        node_metrics = list(self._node_metrics(state))
         writers = [take() for take in self._sources]
 
         def write() -> bytes:
-            more = [family for writer in writers for family in writer()]
-            of_queues = () if queues is None else _of_queues(queues())
-            return page([*own, *of_queues, *more])
+            source_metrics = [family for writer in writers for family in writer()]
+            queue_metrics = () if queues is None else _queue_metrics(queues())
+            return page([*node_metrics, *queue_metrics, *source_metrics])
 
-        async with self._writing:
+        async with self._render_lock:
             return await asyncio.to_thread(write)
 
     def collect(self) -> Iterable[Metric]:
         state = self._state()
         yield from self._node_metrics(state)
         if not self.is_catching_up:
-            yield from _of_queues(views.queues(state))
+            yield from _queue_metrics(views.queues(state))
         for take in self._sources:
             yield from take()()
 
     def _node_metrics(self, state: State) -> Iterable[Metric]:
         """Yields all metrics except those of queues and of registered sources."""
         if not self.is_catching_up:
-            yield from self._of_state(state)
+            yield from self._state_metrics(state)
         yield self._loop_lag.family(
             "quorate_loop_lag_seconds", "How late the event loop ran a timer"
         )
-        for plain in self._plain:
-            for name, value in plain().items():
+        for unlabelled in self._unlabelled:
+            for name, value in unlabelled().items():
                 yield from gauges(name, value)
         for name, help_text, label, samples in self._labelled:
             family = gauge(name, help_text, labels=[label])
-            for which, value in sorted(samples().items()):
-                family.add_metric([which], value)
+            for label_value, value in sorted(samples().items()):
+                family.add_metric([label_value], value)
             yield family
         for name, value in self._node_gauges().items():
             yield from gauges(f"quorate_{name}", value)
 
-    def _of_state(self, state: State) -> Iterable[Metric]:
+    def _state_metrics(self, state: State) -> Iterable[Metric]:
         yield from _counters(views.totals(state))
         yield gauge("active_workers_total", "Registered workers", views.worker_count(state))
         yield gauge("dead_letters_total", "Dead letters kept", views.dead_count(state))
@@ -184,7 +188,7 @@ class Metrics:
         yield self._schedule_lag.family(
             "schedule_lag_seconds", "Time from a schedule's fire time until its job is launched"
         )
-        yield _missed(state)
+        yield _missed_metric(state)
 
 
 def _counters(totals: dict[str, int]) -> Iterable[Metric]:
@@ -202,7 +206,7 @@ def _counters(totals: dict[str, int]) -> Iterable[Metric]:
         yield counter(name, help_text, totals[key])
 
 
-def _missed(state: State) -> Metric:
+def _missed_metric(state: State) -> Metric:
     family = counter(
         "schedule_missed", "Occurrences of schedules that were not run", labels=["reason"]
     )
@@ -211,7 +215,7 @@ def _missed(state: State) -> Metric:
     return family
 
 
-def _of_queues(queues: Sequence[QueueView]) -> Iterable[Metric]:
+def _queue_metrics(queues: Sequence[QueueView]) -> Iterable[Metric]:
     waiting = sum(queue.scheduled + queue.ready + queue.retrying for queue in queues)
     running = sum(queue.running for queue in queues)
     yield gauge("jobs_pending_total", "Jobs that are waiting", waiting)
@@ -249,7 +253,7 @@ def _size(queue: QueueView) -> int:
 # An exported name is never removed, because users may have alerts on it.
 
 # Maps the original name to its alias and their shared help text.
-RENAMED = {
+GAUGE_ALIASES = {
     "keeper_backups_written": (
         "quorate_backups_written",
         "Full backups that this node has written",
@@ -295,7 +299,7 @@ RENAMED = {
         "Submissions that this node handled on the fast path, without its HTTP framework",
     ),
 }
-EXPLAINED = {
+GAUGE_HELP = {
     "clock_refused": "1 if this node's system clock jumped and the node is ignoring it",
     "clock_replicated_ahead_seconds": "How far the cluster's time is ahead of this node's clock",
     "clock_releases_differ": "1 if members compute schedules with different time zone data",
@@ -395,7 +399,7 @@ EXPLAINED = {
 
 def gauges(name: str, value: float) -> Iterator[Metric]:
     """Yields the gauge under its original name and under its alias, if it has one."""
-    plain, text = RENAMED.get(name, ("", EXPLAINED.get(name, f"This node's {name}")))
+    alias, text = GAUGE_ALIASES.get(name, ("", GAUGE_HELP.get(name, f"This node's {name}")))
     yield gauge(name, text, value)
-    if plain:
-        yield gauge(plain, text, value)
+    if alias:
+        yield gauge(alias, text, value)

@@ -14,7 +14,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 
 MINUTE_MS = 60_000
-MINUTES = 60  # the longest window of an alert
+WINDOW_MINUTES_MAX = 60  # the longest window of an alert
 STREAKS_KEPT = 8  # past failure streaks kept per subject; a streak replaces earlier shorter ones
 DEPARTURES_MAX = 20_000  # of workers; the oldest are evicted
 SUBJECTS_MAX = 10_000  # the least recently updated subjects are evicted
@@ -25,10 +25,10 @@ TENANT_TASK = "tenant's task"  # its name has a tenant prefix, like a queue's
 
 def ended_by_task(effects: Effects) -> Counter[tuple[tuple[str, str], int]]:
     """Counts the finished jobs by (queue, task) and final state."""
-    counted = Counter[tuple[tuple[str, str], int]]()
+    counts = Counter[tuple[tuple[str, str], int]]()
     for first, count in effects.jobs_finished.similar_runs():
-        counted[first.job.spec_row.lane, first.job.state] += count
-    return counted
+        counts[first.job.spec_row.lane, first.job.state] += count
+    return counts
 
 
 def subjects_of(queue: str, task: str) -> list[Subject]:
@@ -43,12 +43,12 @@ class Record:
     """Recent outcomes for one queue or task. `row` is the current streak of failures.
     `succeeded_ms` is the time of the last success, or 0 if none was seen."""
 
-    __slots__ = ("_minutes", "_rows", "row", "succeeded_ms")
+    __slots__ = ("_minutes", "_past_streaks", "row", "succeeded_ms")
 
     def __init__(self) -> None:
         self.row = self.succeeded_ms = 0
-        self._rows: deque[tuple[int, int]] = deque(maxlen=STREAKS_KEPT)
-        self._minutes: deque[tuple[int, int, int, int]] = deque(maxlen=MINUTES)
+        self._past_streaks: deque[tuple[int, int]] = deque(maxlen=STREAKS_KEPT)
+        self._minutes: deque[tuple[int, int, int, int]] = deque(maxlen=WINDOW_MINUTES_MAX)
 
     def add(self, now_ms: int, completed: int, failed: int, busy_ms: int = 0) -> None:
         """Adds the outcomes of one log entry, ignoring their order within the entry. `busy_ms` is
@@ -60,32 +60,34 @@ class Record:
             self.row += failed
         minute = now_ms // MINUTE_MS
         if self._minutes and self._minutes[-1][0] == minute:
-            _, before, failed_before, busy_before_ms = self._minutes.pop()
+            _, completed_before, failed_before, busy_before_ms = self._minutes.pop()
             busy_ms += busy_before_ms
-            completed, failed = completed + before, failed + failed_before
+            completed, failed = completed + completed_before, failed + failed_before
         self._minutes.append((minute, completed, failed, busy_ms))
 
-    def _end_streak(self, now_ms: int, row: int) -> None:
-        if row:
-            while self._rows and self._rows[-1][1] <= row:
-                self._rows.pop()
-            self._rows.append((now_ms, row))
+    def _end_streak(self, now_ms: int, streak: int) -> None:
+        if streak:
+            while self._past_streaks and self._past_streaks[-1][1] <= streak:
+                self._past_streaks.pop()
+            self._past_streaks.append((now_ms, streak))
 
-    def longest_row(self, from_ms: int) -> int:
+    def longest_streak(self, from_ms: int) -> int:
         """Returns the longest streak of consecutive failures since `from_ms`."""
-        return max([self.row, *(row for ended_ms, row in self._rows if ended_ms >= from_ms)])
+        return max(
+            [self.row, *(streak for ended_ms, streak in self._past_streaks if ended_ms >= from_ms)]
+        )
 
-    def since(self, from_ms: int) -> tuple[int, int]:
+    def counts_since(self, from_ms: int) -> tuple[int, int]:
         """Returns the numbers of completed and failed jobs since `from_ms`, at minute
         resolution."""
-        first = from_ms // MINUTE_MS
-        counted = [each for each in self._minutes if each[0] > first]
-        return sum(each[1] for each in counted), sum(each[2] for each in counted)
+        first_minute = from_ms // MINUTE_MS
+        buckets = [each for each in self._minutes if each[0] > first_minute]
+        return sum(each[1] for each in buckets), sum(each[2] for each in buckets)
 
     def busy_ms_since(self, from_ms: int) -> int:
-        """Returns the total run time of the completed jobs that `since` counts."""
-        first = from_ms // MINUTE_MS
-        return sum(each[3] for each in self._minutes if each[0] > first)
+        """Returns the total run time of the completed jobs that `counts_since` counts."""
+        first_minute = from_ms // MINUTE_MS
+        return sum(each[3] for each in self._minutes if each[0] > first_minute)
 
 
 class Outcomes:
@@ -128,10 +130,10 @@ class Outcomes:
             self._records.popitem(last=False)
 
     def _add_departures(self, departed: list[Departure], now_ms: int) -> None:
-        kept = self.departures
-        while kept and not 0 <= now_ms - kept[0][0] <= MINUTES * MINUTE_MS:
-            kept.popleft()
-        kept.extend((now_ms, each) for each in departed)
+        departures = self.departures
+        while departures and not 0 <= now_ms - departures[0][0] <= WINDOW_MINUTES_MAX * MINUTE_MS:
+            departures.popleft()
+        departures.extend((now_ms, each) for each in departed)
 
     def find(self, subject: Subject) -> Record:
         """Returns the subject's record, or an empty record if the subject is unknown."""

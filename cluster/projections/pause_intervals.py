@@ -58,10 +58,10 @@ class PauseIntervals:
         breakers = self._replica.state.tables.breakers
         if not (self._active or breakers.open):
             return
-        for place in effects.places_freed:
-            if isinstance(place, Subject) and place.kind == "breaker":
-                row = breakers.open.get(place)
-                self._observe(place, *((row.opened_ms, row.note) if row is not None else (0, "")))
+        for subject in effects.places_freed:
+            if isinstance(subject, Subject) and subject.kind == "breaker":
+                row = breakers.open.get(subject)
+                self._observe(subject, *((row.opened_ms, row.note) if row is not None else (0, "")))
 
     def _observe_rows(self, controls: Iterable[Control], limits: Iterable[Limit]) -> None:
         for control in controls:
@@ -73,15 +73,15 @@ class PauseIntervals:
     def _observe(self, subject: Subject, since_ms: int, note: str) -> None:
         if since_ms:
             self._active[subject] = since_ms, note
-        elif (before := self._active.pop(subject, None)) is not None:
+        elif (pause := self._active.pop(subject, None)) is not None:
             self._ended.append(
-                PauseInterval(subject, before[0], self._replica.state.now_ms, before[1])
+                PauseInterval(subject, pause[0], self._replica.state.now_ms, pause[1])
             )
 
     def between(
         self, subjects: Collection[Subject], from_ms: int, until_ms: int
     ) -> Iterator[PauseInterval]:
         """Yields the intervals of these subjects that ended in the given period, latest first."""
-        for closure in reversed(self._ended):
-            if from_ms < closure.until_ms <= until_ms and closure.subject in subjects:
-                yield closure
+        for interval in reversed(self._ended):
+            if from_ms < interval.until_ms <= until_ms and interval.subject in subjects:
+                yield interval

@@ -36,7 +36,7 @@ class Point(NamedTuple):
     running: int = 0
 
 
-Numbered = tuple[int, Point]  # with its step number since the epoch
+NumberedPoint = tuple[int, Point]  # with its step number since the epoch
 
 
 class Ring:
@@ -45,10 +45,10 @@ class Ring:
     def __init__(self, step_ms: int, steps: int) -> None:
         self.step_ms = step_ms
         self.steps = steps
-        self._points: deque[Numbered] = deque()
+        self._points: deque[NumberedPoint] = deque()
 
     @property
-    def known_from(self) -> int | None:
+    def first_step(self) -> int | None:
         """The first step with data. It may be incomplete if this node started during it."""
         return self._points[0][0] if self._points else None
 
@@ -60,29 +60,29 @@ class Ring:
         while self._points[0][0] <= step - self.steps:
             self._points.popleft()
 
-    def read(self, last: int, open_ms: int, latest: Point | None) -> list[Point | None]:
-        """Returns the steps up to `last`, oldest first, with None where this node has no data.
+    def read(self, last_step: int, open_ms: int, latest: Point | None) -> list[Point | None]:
+        """Returns the steps up to `last_step`, oldest first, with None where this node has no data.
         `latest` is the step that began at `open_ms` and is not stored yet."""
-        known = dict(self._points)
+        by_step = dict(self._points)
         if latest is not None:
             step = open_ms // self.step_ms
-            known[step] = _merge_points(known[step], latest) if step in known else latest
-        since, before = min(known, default=last + 1), Point()
-        found: list[Point | None] = []
-        for step in range(last - self.steps + 1, last + 1):
-            if step < since:
-                found.append(None)
+            by_step[step] = _merge_points(by_step[step], latest) if step in by_step else latest
+        first_step, point = min(by_step, default=last_step + 1), Point()
+        points: list[Point | None] = []
+        for step in range(last_step - self.steps + 1, last_step + 1):
+            if step < first_step:
+                points.append(None)
                 continue
-            before = known.get(step) or Point(pending=before.pending, running=before.running)
-            found.append(before)
-        return found
+            point = by_step.get(step) or Point(pending=point.pending, running=point.running)
+            points.append(point)
+        return points
 
-    def put_before(self, last: int, theirs: Sequence[Point | None]) -> None:
-        """Backfills older steps from another node's series, which ends at step `last`."""
-        since = last + 1 if self.known_from is None else self.known_from
-        numbered = enumerate(theirs, last - len(theirs) + 1)
-        older = [(step, point) for step, point in numbered if point and step <= since]
-        if older and older[-1][0] == self.known_from:
+    def backfill(self, last_step: int, peer_points: Sequence[Point | None]) -> None:
+        """Backfills older steps from another node's series, which ends at step `last_step`."""
+        first_step = last_step + 1 if self.first_step is None else self.first_step
+        numbered = enumerate(peer_points, last_step - len(peer_points) + 1)
+        older = [(step, point) for step, point in numbered if point and step <= first_step]
+        if older and older[-1][0] == self.first_step:
             self._points.popleft()  # this node has only part of that step
         self._points.extendleft(reversed(older))
 
@@ -114,18 +114,18 @@ class TimeSeries:
         self.fine, self.coarse = Ring(STEP_MS, STEPS), Ring(MINUTE_MS, MINUTES)
         self._queues: deque[tuple[int, dict[str, int]]] = deque(maxlen=QUEUE_STEPS)
         self._step = 0  # the current step in replicated time; 0 before the first entry
-        self._now = self._before = (0,) * len(COUNTS)
-        self._live = 0  # jobs that wait or run, after the last batch
+        self._totals = self._totals_at_step_start = (0,) * len(COUNTS)
+        self._live_jobs = 0  # jobs that wait or run, after the last batch
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         state = self._replica.state
         totals, step = state.totals, state.now_ms // STEP_MS
         if step != self._step:
             self._advance(state, step)
-        self._now = (
+        self._totals = (
             totals.submitted, totals.completed, totals.failed, totals.cancelled, totals.retries
         )  # fmt: skip
-        self._live = views.job_count(state)
+        self._live_jobs = views.job_count(state)
 
     def _reset(self, state: State) -> None:
         """Clears all series after a snapshot replaced the state or time was set back."""
@@ -142,40 +142,45 @@ class TimeSeries:
             self.fine.add(at_ms, point)
             self.coarse.add(at_ms, point)
         else:
-            self._now = tuple(getattr(state.totals, name) for name in COUNTS)
-        self._before, self._step = self._now, step
-        self._queues.append((step, _waiting_in(state)))
+            self._totals = tuple(getattr(state.totals, name) for name in COUNTS)
+        self._totals_at_step_start, self._step = self._totals, step
+        self._queues.append((step, _waiting_by_queue(state)))
 
     def _point(self, state: State) -> Point:
-        done = [now - before for now, before in zip(self._now, self._before, strict=True)]
+        deltas = [
+            now - before
+            for now, before in zip(self._totals, self._totals_at_step_start, strict=True)
+        ]
         # The state already includes the next step's first batch, so `running` is off by the jobs
         # that it started.
-        running = min(views.jobs_by_status(state)["running"], self._live)
-        return Point(*done)._replace(pending=self._live - running, running=running)
+        running = min(views.jobs_by_status(state)["running"], self._live_jobs)
+        return Point(*deltas)._replace(pending=self._live_jobs - running, running=running)
 
     def read(self, now_ms: int, *, is_coarse: bool) -> tuple[int, list[Point | None]]:
         """Returns the start time of the last complete step, and all steps up to it."""
         ring = self.coarse if is_coarse else self.fine
         latest = self._point(self._replica.state) if self._step else None
-        last = now_ms // ring.step_ms - 1
-        return last * ring.step_ms, ring.read(last, self._step * STEP_MS, latest)
+        last_step = now_ms // ring.step_ms - 1
+        return last_step * ring.step_ms, ring.read(last_step, self._step * STEP_MS, latest)
 
     def queues(self, now_ms: int) -> dict[str, list[int]]:
         """Returns the number of waiting jobs in each of the fullest queues, per step of the last
         five minutes."""
-        known = dict(self._queues)
+        by_step = dict(self._queues)
         if self._step:
-            known[self._step] = _waiting_in(self._replica.state)
-        lines: dict[str, list[int]] = {name: [] for waiting in known.values() for name in waiting}
-        last, held = now_ms // STEP_MS, dict[str, int]()
-        for step in range(last - QUEUE_STEPS + 1, last + 1):
-            held = known.get(step, held)
-            for name, line in lines.items():
-                line.append(held.get(name, 0))
-        return lines
+            by_step[self._step] = _waiting_by_queue(self._replica.state)
+        series: dict[str, list[int]] = {
+            name: [] for waiting in by_step.values() for name in waiting
+        }
+        last_step, current = now_ms // STEP_MS, dict[str, int]()
+        for step in range(last_step - QUEUE_STEPS + 1, last_step + 1):
+            current = by_step.get(step, current)
+            for name, counts in series.items():
+                counts.append(current.get(name, 0))
+        return series
 
 
-def _waiting_in(state: State) -> dict[str, int]:
+def _waiting_by_queue(state: State) -> dict[str, int]:
     if views.queue_count(state) > QUEUES_SCANNED_MAX:
         return {}
     fullest = nlargest(QUEUES_MAX, views.queues(state), key=_waiting)

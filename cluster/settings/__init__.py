@@ -28,7 +28,7 @@ from .addresses import (
     parse_address,
     require_one_spelling,
 )
-from .file_env_and_flags import Layers, flag_of, secret_names, variable_of
+from .file_env_and_flags import SettingsReader, flag_of, secret_names, variable_of
 
 __all__ = [
     "HIDDEN",
@@ -366,8 +366,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             parse_address(peer, "peers")
         this_node = (self.advertise, self.listen)
         fill(self, "peers", tuple(p for p in dict.fromkeys(self.peers) if p not in this_node))
-        for own in this_node:
-            require_one_spelling([own, *self.peers])
+        for own_address in this_node:
+            require_one_spelling([own_address, *self.peers])
         for key in ("cluster_secret", "encryption_key"):
             file = getattr(self, f"{key}_file")
             if file is not None:
@@ -398,7 +398,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def given(cls, argv: Sequence[str], environ: Mapping[str, str]) -> dict[str, Any]:
         """Return only the values that `load` would find set explicitly. Raises SettingsError."""
-        return Layers(cls).merged(argv, environ)
+        return SettingsReader(cls).merged(argv, environ)
 
     @classmethod
     def from_toml(cls, path: str | Path) -> Self:
@@ -409,7 +409,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Raises:
             SettingsError: The file cannot be read or has an invalid setting.
         """
-        return cls(**Layers(cls).of_toml(Path(path)))
+        return cls(**SettingsReader(cls).of_toml(Path(path)))
 
     @property
     def raft_tls(self) -> tuple[Path, Path, Path] | None:
@@ -425,45 +425,45 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     def warnings(self) -> list[str]:
         """Return one warning for each setting that is valid but probably a mistake."""
-        found = []
+        messages = []
         if self.node_count % 2 == 0 and not self.join:
-            found.append(
+            messages.append(
                 f"{self.node_count} nodes survive no more failures than {self.node_count - 1} "
                 "nodes do: add or remove one node"
             )
         if not self.fsync:
-            found.append(
+            messages.append(
                 "fsync is off: a power failure can lose committed jobs, on every node at once"
             )
         if not self.fast_paths:
-            found.append("fast_paths is off: this node is slower and needs more memory per job")
+            messages.append("fast_paths is off: this node is slower and needs more memory per job")
         if self.cluster_secret is not None and len(self.cluster_secret) < SECRET_CHARACTERS_MIN:
-            found.append(
+            messages.append(
                 f"cluster_secret can be guessed: use at least {SECRET_CHARACTERS_MIN} characters"
             )
         if self.cluster_secret is not None and bare(self.cluster_secret) != self.cluster_secret:
-            found.append(
+            messages.append(
                 "cluster_secret has quotes, blanks or a line end around it, which are "
                 "part of the secret: remove them, or use exactly the same value on all "
                 "nodes"
             )
         if self.ingest:
-            found.append(
+            messages.append(
                 f"ingest = {self.ingest} has no effect any more, because the node reads all "
                 "submissions itself: remove the setting"
             )
         if not is_loopback(self.http) and self.access_key_file is None:
-            found.append(
+            messages.append(
                 f"http = {self.http!r}: anyone who reaches this port can read all jobs "
                 "and start any task unless you require access keys (`quorate access "
                 "init`); neither cluster_secret nor raft_tls protects it"
             )
         remote = [peer for peer in self.peers if not is_loopback(peer)]
         if remote and is_loopback(self.advertise):
-            found.append(
+            messages.append(
                 f"advertise = {self.advertise!r} is loopback, so {remote[0]} cannot reach this node"
             )
-        return found
+        return messages
 
     def public(self) -> dict[str, object]:
         """Return all settings with secrets masked, for pages and logs."""
@@ -499,9 +499,9 @@ def _check_tls(settings: Settings) -> None:
 
 def _check_encryption(settings: Settings) -> None:
     keys = (settings.encryption_key or "").split()
-    key = r"([a-z0-9][a-z0-9_-]{0,39}=)?[0-9a-fA-F]{64}"
-    has_one = settings.encryption_key is not None
-    if has_one and not (keys and all(re.fullmatch(key, word) for word in keys)):
+    key_pattern = r"([a-z0-9][a-z0-9_-]{0,39}=)?[0-9a-fA-F]{64}"
+    has_key = settings.encryption_key is not None
+    if has_key and not (keys and all(re.fullmatch(key_pattern, word) for word in keys)):
         raise SettingsError(
             "encryption_key: 64 hexadecimal digits are needed (for a tenant's key, write "
             "tenant=KEY): generate a key with `openssl rand -hex 32`"
@@ -580,11 +580,11 @@ def _check_numbers(settings: Settings) -> None:
         )
 
 
-def secret_of(path: Path, given: str | None, name: str) -> str:
+def secret_of(path: Path, configured: str | None, name: str) -> str:
     """Return the secret in `path`, without trailing line breaks.
 
-    `given` is the value of the setting `name`, if that is also set; the two must be equal. Raises
-    SettingsError.
+    `configured` is the value of the setting `name`, if that is also set; the two must be equal.
+    Raises SettingsError.
     """
     try:
         secret = decode_secret(path.read_bytes()).rstrip("\r\n")
@@ -600,6 +600,6 @@ def secret_of(path: Path, given: str | None, name: str) -> str:
         ) from None
     if not secret:
         raise SettingsError(f"{name}_file = {str(path)!r} is empty: write a secret into it")
-    if given not in (None, secret):
+    if configured not in (None, secret):
         raise SettingsError(f"{name} and {name}_file are both set, and differ: leave one out")
     return secret

@@ -44,11 +44,11 @@ def require_one_spelling(addresses: Iterable[str]) -> None:
     would count as a voter, including the one that does not exist."""
     seen: dict[tuple[str, int], str] = {}
     for address in addresses:
-        for place in _normalized(address):
-            first = seen.setdefault(place, address)
-            if first != address:
+        for endpoint in _normalized(address):
+            first_spelling = seen.setdefault(endpoint, address)
+            if first_spelling != address:
                 raise SettingsError(
-                    f"peers: {first} and {address} are the same node: use one spelling of "
+                    f"peers: {first_spelling} and {address} are the same node: use one spelling of "
                     "its address on all nodes"
                 )
 

@@ -31,18 +31,18 @@ from .addresses import SettingsError
 ENVIRONMENT_PREFIX = "QUORATE_"
 CONFIG_VARIABLE = "QUORATE_CONFIG"
 # Variables of the CLI and workers that would otherwise look like misspelled node settings.
-OTHERS_VARIABLES = frozenset(
+NON_NODE_VARIABLES = frozenset(
     {"QUORATE_ALERT_FOR", "QUORATE_HTTP_TO", "QUORATE_JSON", "QUORATE_NO_HTTP"}
 )
 
-_WORDS = {
+_TYPE_DESCRIPTIONS = {
     int: "a whole number",
     float: "a number",
     bool: "true or false",
     Path: "a path",
     tuple[str, ...]: "addresses like 127.0.0.1:7001",
 }
-_UNFILLED = re.compile(r"\$[\w{(]|%\w+%")
+_UNEXPANDED_VARIABLE = re.compile(r"\$[\w{(]|%\w+%")
 
 
 # Maps a name's suffix to its parser and to the size of its unit, in seconds or bytes.
@@ -55,11 +55,11 @@ _UNITS: dict[str, tuple[Callable[[str], float], float]] = {
 }
 
 
-class Layers:
+class SettingsReader:
     """Reads the values for a settings struct from a TOML file, the environment and flags."""
 
-    def __init__(self, table: type[msgspec.Struct]) -> None:
-        self._fields = {info.name: info for info in msgspec.structs.fields(table)}
+    def __init__(self, struct_type: type[msgspec.Struct]) -> None:
+        self._fields = {info.name: info for info in msgspec.structs.fields(struct_type)}
 
     def merged(self, argv: Sequence[str], environ: Mapping[str, str]) -> dict[str, Any]:
         """Return all explicitly set values. Flags override variables, which override the file.
@@ -73,7 +73,7 @@ class Layers:
     def of_toml(self, path: Path) -> dict[str, Any]:
         """Return the values in a TOML file. Raises SettingsError."""
         values = {}
-        for key, value in _document(path).items():
+        for key, value in _read_toml(path).items():
             if key not in self._fields:
                 known = list(self._fields)
                 hint = did_you_mean(key, known) or ": see config/dev.toml for all keys"
@@ -97,7 +97,7 @@ class Layers:
             elif (
                 variable.startswith(ENVIRONMENT_PREFIX)
                 and variable != CONFIG_VARIABLE
-                and variable not in OTHERS_VARIABLES
+                and variable not in NON_NODE_VARIABLES
             ):
                 hint = did_you_mean(variable, list(variables), cutoff=0.88)
                 if hint:
@@ -107,40 +107,41 @@ class Layers:
     def _convert(self, key: str, value: object, source: str) -> object:
         """Convert a TOML value, or the text of a flag or variable, to the field's type."""
         info = self._fields[key]
-        base = _base(info.type)
+        base = _base_type(info.type)
         from_text = isinstance(value, str) and source != "TOML"
-        given, why = value, ""
+        original, detail = value, ""
         if isinstance(value, str) and not is_secret(info):  # Secrets are never trimmed.
-            plain = bare(value) if from_text else value
+            stripped = bare(value) if from_text else value
             # Keep quotes in the name of an existing folder, because it may hold a node's data.
-            if plain != value and not (base is Path and Path(value).exists()):
-                value = plain
+            if stripped != value and not (base is Path and Path(value).exists()):
+                value = stripped
             if base is Path and value:
                 if from_text and " #" in value and not Path(value).exists():
                     raise SettingsError(
-                        f"{key} = {given!r} ({source}) ends with a comment, which would "
+                        f"{key} = {original!r} ({source}) ends with a comment, which would "
                         "become part of the path: remove the comment, or create the "
                         "folder first"
                     )
-                if _UNFILLED.search(value) and not Path(value).exists():
+                if _UNEXPANDED_VARIABLE.search(value) and not Path(value).exists():
                     raise SettingsError(
-                        f"{key} = {given!r} ({source}) names a variable, but variables "
+                        f"{key} = {original!r} ({source}) names a variable, but variables "
                         "are not expanded here: write the path itself"
                     )
                 return Path(value).expanduser()
             try:
-                value = _read(key, base, value)
+                value = _parse_text(key, base, value)
             except ValueError as error:  # The conversion below rejects the unchanged value.
-                why = f" ({error})"
+                detail = f" ({error})"
         try:
             return msgspec.convert(value, info.type, strict=not from_text or base == str | None)
         except msgspec.ValidationError:
-            shown = HIDDEN if is_secret(info) else repr(given)
+            shown = HIDDEN if is_secret(info) else repr(original)
             origin = f"{key} = {shown}" if source == "TOML" else f"{key} = {shown} ({source})"
             default = info.default
             example = f", for example {default}" if isinstance(default, int | float | Path) else ""
             raise SettingsError(
-                f"the setting {origin} is refused: write {_expected(info.type)}{example}{why}"
+                f"the setting {origin} is refused: write "
+                f"{_describe_type(info.type)}{example}{detail}"
             ) from None
 
     def _parser(self) -> argparse.ArgumentParser:
@@ -151,10 +152,10 @@ class Layers:
             allow_abbrev=False,
             argument_default=argparse.SUPPRESS,
         )
-        parser.known = [flag_of(key) for key in self._fields]
+        parser.known_flags = [flag_of(key) for key in self._fields]
         parser.add_argument("--config", metavar="FILE", help="TOML file with any of these settings")
         for key, info in self._fields.items():
-            base, *metas = _base(info.type), *get_args(info.type)[1:]
+            base, *metas = _base_type(info.type), *get_args(info.type)[1:]
             text = next(meta.description for meta in metas if getattr(meta, "description", None))
             if info.default not in ("", (), None) and base is not bool:
                 text += f" ({info.default})"
@@ -166,7 +167,7 @@ class Layers:
         return parser
 
 
-def _read(key: str, base: Any, text: str) -> object:
+def _parse_text(key: str, base: Any, text: str) -> object:
     """Parse text as a list, switch or number with a unit, depending on the field. Raises
     ValueError."""
     if base == tuple[str, ...]:
@@ -181,13 +182,13 @@ def _read(key: str, base: Any, text: str) -> object:
 class _Parser(argparse.ArgumentParser):
     """An argument parser that raises SettingsError instead of printing and exiting."""
 
-    known: Sequence[str] = ()
+    known_flags: Sequence[str] = ()
 
     def error(self, message: str) -> NoReturn:
         for word in message.split():
             if word.startswith("--") and "unrecognized" in message:
                 flag = word.partition("=")[0]
-                hint = did_you_mean(flag, self.known)
+                hint = did_you_mean(flag, self.known_flags)
                 raise SettingsError(f"unknown flag {flag}{hint or ': see --help'}")
         raise SettingsError(f"{message}: see --help")
 
@@ -207,13 +208,13 @@ def is_secret(info: FieldInfo) -> bool:
 
 
 @cache
-def secret_names(table: type[Struct]) -> list[str]:
+def secret_names(struct_type: type[Struct]) -> list[str]:
     """Return the names of the secret fields. This is cached because logs are masked line by
     line."""
-    return [info.name for info in msgspec.structs.fields(table) if is_secret(info)]
+    return [info.name for info in msgspec.structs.fields(struct_type) if is_secret(info)]
 
 
-def _document(path: Path) -> dict[str, Any]:
+def _read_toml(path: Path) -> dict[str, Any]:
     import tomllib
 
     try:
@@ -226,7 +227,7 @@ def _document(path: Path) -> dict[str, Any]:
         raise SettingsError(f"config = {str(path)!r} is not valid TOML: {error}") from None
 
 
-def _base(annotation: Any) -> Any:
+def _base_type(annotation: Any) -> Any:
     """Return a field's type without annotations. `Path | None` becomes `Path`."""
     base = get_args(annotation)[0]
     return Path if base == Path | None else base
@@ -240,17 +241,17 @@ def did_you_mean(word: str, known: Sequence[str], cutoff: float = 0.6) -> str:
     return f": did you mean {close[0]}?" if close else ""
 
 
-def _expected(annotation: Any) -> str:
+def _describe_type(annotation: Any) -> str:
     """Describe a field's type and range in words, for error messages."""
     args = get_args(annotation)
-    base, metas = _base(annotation), [meta for meta in args[1:] if isinstance(meta, Meta)]
+    base, metas = _base_type(annotation), [meta for meta in args[1:] if isinstance(meta, Meta)]
     if choices := [choice for choice in get_args(base) if isinstance(choice, str)]:
         return "one of " + ", ".join(choices)
     if get_args(base) and isinstance(get_args(base)[0], Meta):
         metas += get_args(base)
     low = next((meta.ge for meta in metas if meta.ge is not None), None)
     high = next((meta.le for meta in metas if meta.le is not None), None)
-    words = _WORDS.get(base, "text")
+    words = _TYPE_DESCRIPTIONS.get(base, "text")
     if low is not None:
         words += f" from {low}" + (f" to {high:.10g}" if high is not None else " up")
     return words
@@ -269,8 +270,10 @@ def in_unit_of(key: str, text: str) -> str | float | int:
     unit = _UNITS.get(key.rpartition("_")[2])
     if unit is None or not text[-1:].isalpha() or text.lower().endswith(("nan", "inf", "infinity")):
         return text
-    read, one = unit
-    if read is parse_size:  # Round up, so that a small size does not become 0 MiB.
-        return math.ceil(read(text) / one)
-    number = round(read(text) / one, 6)  # Remove floating-point error, so that 75ms gives 75.
+    parse, unit_size = unit
+    if parse is parse_size:  # Round up, so that a small size does not become 0 MiB.
+        return math.ceil(parse(text) / unit_size)
+    number = round(
+        parse(text) / unit_size, 6
+    )  # Remove floating-point error, so that 75ms gives 75.
     return int(number) if number.is_integer() else number

@@ -18,11 +18,11 @@ from types import FrameType
 
 log = logging.getLogger("quorate.vitals")
 
-CHORES_S = 1.0
-FRESH_S = 1.0  # `stall_seconds` reports a stall for this long after it ends.
-BUSY_S = 0.5  # The load is averaged over about this period.
+PERIODIC_CHECK_S = 1.0
+STALL_MEMORY_S = 1.0  # `stall_seconds` reports a stall for this long after it ends.
+LOAD_WINDOW_S = 0.5  # The load is averaged over about this period.
 # This share of a core counts as full load, as nodes often share cores with workers.
-FULL_SHARE = 0.3
+FULL_LOAD_SHARE = 0.3
 OVERSLEPT_SHARE = 0.5  # If the thread wakes late by this share of `warn_ms`, it was paused too.
 
 
@@ -40,17 +40,17 @@ class LoopWatch:
         warn_ms: int,
         exit_s: float,
         on_stuck: Callable[[str], None] | None,
-        chores: Callable[[], None] = lambda: None,
+        periodic_check: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.stalls_total = 0
-        self.longest_s = 0.0
+        self.longest_stall_s = 0.0
         self._observe_ms = observe_ms
         self._warn_s = warn_ms / 1000
         self._exit_s = exit_s if on_stuck is not None else 0.0
         self._on_stuck = on_stuck
-        self._chores = chores
-        self._chores_at = 0.0
+        self._periodic_check = periodic_check
+        self._periodic_check_at = 0.0
         self._clock = clock
         self._thread: threading.Thread | None = None
         self._ended = threading.Event()
@@ -63,12 +63,12 @@ class LoopWatch:
         # Written by the thread, read by the loop.
         self._reported_beat_s = 0.0  # The last beat whose following stall was reported.
         # Used only by the loop.
-        self._late_s = 0.0  # The worst lag within FRESH_S.
-        self._late_at_s = 0.0
-        self._busy = 0.0  # The share of time that the loop spends on the CPU.
+        self._worst_lag_s = 0.0  # The worst lag within STALL_MEMORY_S.
+        self._worst_lag_at_s = 0.0
+        self._cpu_share = 0.0  # The share of time that the loop spends on the CPU.
         # Used only by the thread.
         self._ignore_before_s = 0.0  # Silence before this time does not count as a stall.
-        self._wakes_s = 0.0
+        self._expected_wake_s = 0.0
 
     @property
     def is_watching(self) -> bool:
@@ -76,7 +76,7 @@ class LoopWatch:
 
     def load(self) -> float:
         """Return the loop's recent load, from 0 (idle) to 1 (saturated)."""
-        return min(self._busy / FULL_SHARE, 1.0)
+        return min(self._cpu_share / FULL_LOAD_SHARE, 1.0)
 
     # -- lifecycle -------------------------------------------------------------------------------
 
@@ -105,24 +105,24 @@ class LoopWatch:
             return
         now_s = self._clock()
         # Lag from before the watchdog started does not count.
-        late_s = max(now_s - max(due_s, self._started_s), 0.0)
-        before_s, before_cpu_s = self._beat_s, self._beat_cpu_s
+        lag_s = max(now_s - max(due_s, self._started_s), 0.0)
+        previous_beat_s, previous_cpu_s = self._beat_s, self._beat_cpu_s
         self._beat_s, self._beat_cpu_s = now_s, time.thread_time()
-        took_s, worked_s = now_s - before_s, self._beat_cpu_s - before_cpu_s
-        self._busy = (self._busy * BUSY_S + worked_s) / (BUSY_S + took_s)
-        self._observe_ms(int(late_s * 1000))
-        self.longest_s = max(self.longest_s, late_s)
-        if late_s > self._late_s or now_s - self._late_at_s > FRESH_S:
-            self._late_s, self._late_at_s = late_s, now_s
-        if self._warn_s and late_s >= self._warn_s and self._reported_beat_s != before_s:
+        elapsed_s, cpu_s = now_s - previous_beat_s, self._beat_cpu_s - previous_cpu_s
+        self._cpu_share = (self._cpu_share * LOAD_WINDOW_S + cpu_s) / (LOAD_WINDOW_S + elapsed_s)
+        self._observe_ms(int(lag_s * 1000))
+        self.longest_stall_s = max(self.longest_stall_s, lag_s)
+        if lag_s > self._worst_lag_s or now_s - self._worst_lag_at_s > STALL_MEMORY_S:
+            self._worst_lag_s, self._worst_lag_at_s = lag_s, now_s
+        if self._warn_s and lag_s >= self._warn_s and self._reported_beat_s != previous_beat_s:
             self.stalls_total += 1
             log.warning(
                 "the event loop stood still for %.2f s (%.2f s of it on the CPU) and no stack "
                 "was captured: either one long call outside of Python blocked it, or the whole "
                 "process was paused. If the CPU time is low, check for swapping, CPU throttling "
                 "or a paused virtual machine",
-                late_s,
-                worked_s,
+                lag_s,
+                cpu_s,
             )
 
     def stall_seconds(self) -> float:
@@ -131,65 +131,67 @@ class LoopWatch:
         if self._thread is None:
             return 0.0
         now_s = self._clock()
-        is_fresh = now_s - self._late_at_s <= FRESH_S
-        return max(now_s - self._beat_s, self._late_s if is_fresh else 0.0)
+        is_fresh = now_s - self._worst_lag_at_s <= STALL_MEMORY_S
+        return max(now_s - self._beat_s, self._worst_lag_s if is_fresh else 0.0)
 
     # -- the thread ------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        pause_s = self._warn_s or CHORES_S
-        self._wakes_s = self._clock() + pause_s
+        pause_s = self._warn_s or PERIODIC_CHECK_S
+        self._expected_wake_s = self._clock() + pause_s
         while not self._ended.wait(pause_s):
             pause_s = self.check(self._clock())
 
     def check(self, now_s: float) -> float:
         """Run one check, and return the seconds to sleep until the next."""
-        if now_s - self._chores_at >= CHORES_S:
-            self._chores_at = now_s
-            self._chores()
-        pause_s = self._watch(now_s) if self._warn_s else CHORES_S
-        self._wakes_s = self._clock() + pause_s
+        if now_s - self._periodic_check_at >= PERIODIC_CHECK_S:
+            self._periodic_check_at = now_s
+            self._periodic_check()
+        pause_s = self._watch(now_s) if self._warn_s else PERIODIC_CHECK_S
+        self._expected_wake_s = self._clock() + pause_s
         return pause_s
 
     def _watch(self, now_s: float) -> float:
         beat_s = self._beat_s
         is_reported = self._reported_beat_s == beat_s
-        overslept_s = now_s - self._wakes_s
+        overslept_s = now_s - self._expected_wake_s
         if overslept_s > self._warn_s * OVERSLEPT_SHARE:
             # The whole process was paused, so restart the measurement. If the loop is already known
             # to be stuck, subtract only the time that this thread missed.
-            self._ignore_before_s = self._since(beat_s) + overslept_s if is_reported else now_s
-        stood_s = now_s - self._since(beat_s)
-        if stood_s < self._warn_s:
-            return self._warn_s - stood_s
+            self._ignore_before_s = (
+                self._stall_start_s(beat_s) + overslept_s if is_reported else now_s
+            )
+        stall_s = now_s - self._stall_start_s(beat_s)
+        if stall_s < self._warn_s:
+            return self._warn_s - stall_s
         if not is_reported:
             self._reported_beat_s = beat_s
             self.stalls_total += 1
             log.warning("%s", self._describe_stall(now_s - beat_s))
-        if self._exit_s and stood_s >= self._exit_s:
+        if self._exit_s and stall_s >= self._exit_s:
             self._give_up(now_s - beat_s)
-        return min(self._warn_s, CHORES_S)
+        return min(self._warn_s, PERIODIC_CHECK_S)
 
-    def _since(self, beat_s: float) -> float:
+    def _stall_start_s(self, beat_s: float) -> float:
         return max(beat_s, self._ignore_before_s)
 
-    def _describe_stall(self, stood_s: float) -> str:
+    def _describe_stall(self, stall_s: float) -> str:
         frame = sys._current_frames().get(self._loop_thread)
         return (
-            f"the event loop has stood still for {stood_s:.2f} s{self._on_cpu()}: "
+            f"the event loop has stood still for {stall_s:.2f} s{self._cpu_time_text()}: "
             f"{stack_line(frame)}"
         )
 
-    def _on_cpu(self) -> str:
+    def _cpu_time_text(self) -> str:
         if self._cpu_clock is None:
             return ""
         cpu_s = time.clock_gettime(self._cpu_clock) - self._beat_cpu_s
         return f" ({cpu_s:.2f} s of it on the CPU)"
 
-    def _give_up(self, stood_s: float) -> None:
+    def _give_up(self, stall_s: float) -> None:
         self._exit_s = 0.0
         assert self._on_stuck is not None
-        self._on_stuck(self._describe_stall(stood_s))
+        self._on_stuck(self._describe_stall(stall_s))
 
 
 # -- stack dumps -----------------------------------------------------------------------------------
@@ -202,11 +204,11 @@ TASKS_MAX = 2_000
 
 def stack_line(frame: FrameType | None, frames_max: int = FRAMES_MAX) -> str:
     """Format a stack as `file:line in function`, innermost first, joined by ` < `."""
-    places: list[str] = []
-    while frame is not None and len(places) < frames_max:
-        places.append(_frame_location(frame))
+    locations: list[str] = []
+    while frame is not None and len(locations) < frames_max:
+        locations.append(_frame_location(frame))
         frame = frame.f_back
-    return " < ".join(places + ["..."] * (frame is not None))
+    return " < ".join(locations + ["..."] * (frame is not None))
 
 
 def _frame_location(frame: FrameType) -> str:
@@ -236,8 +238,8 @@ def task_stacks() -> tuple[int, list[str]]:
 
 def _task_line(task: asyncio.Task[object]) -> str:
     name = task.get_name()
-    shown = "task" if name.startswith("Task-") else name
-    return f"{shown}: {' < '.join(_await_chain(task.get_coro()))}"
+    label = "task" if name.startswith("Task-") else name
+    return f"{label}: {' < '.join(_await_chain(task.get_coro()))}"
 
 
 def _await_chain(coroutine: object) -> Iterator[str]:

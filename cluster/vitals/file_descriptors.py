@@ -12,7 +12,9 @@ except ImportError:  # On platforms without it, the limit is unknown.
 
 log = logging.getLogger("quorate.vitals")
 
-OWN = 128  # The node's own needs: journal, snapshots, history, peers and pending handshakes.
+RESERVED_DESCRIPTORS = (
+    128  # The node's own needs: journal, snapshots, history, peers and pending handshakes.
+)
 
 
 def limit() -> int:
@@ -38,15 +40,15 @@ def raise_limit() -> None:
         log.info("the limit of file descriptors was raised from %d to %d", soft, hard)
 
 
-def shortage(expected_connections: int) -> str | None:
+def shortage_warning(expected_connections: int) -> str | None:
     """Return a warning if the limit is too low for the expected connections."""
-    allowed, needed = limit(), expected_connections + OWN
+    allowed, needed = limit(), expected_connections + RESERVED_DESCRIPTORS
     if not allowed or allowed >= needed:
         return None
     return (
         f"this process may open {allowed} files and connections, but {expected_connections} "
         "connections are expected (connections_expected) and the node itself needs about "
-        f"{OWN}: raise the limit to {needed} (ulimit -n, LimitNOFILE=) or lower "
+        f"{RESERVED_DESCRIPTORS}: raise the limit to {needed} (ulimit -n, LimitNOFILE=) or lower "
         "connections_expected"
     )
 

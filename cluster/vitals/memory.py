@@ -18,7 +18,7 @@ NO_LIMIT_BYTES = 1 << 60  # cgroup v1 reports a huge number when there is no lim
 
 
 @dataclass(frozen=True)
-class Bound:
+class MemoryLimit:
     """A memory limit in bytes (0 for none) and its source. `usage` names the file and the key that
     report the use; if it is None, this process's resident memory counts."""
 
@@ -27,24 +27,28 @@ class Bound:
     usage: tuple[Path, str] | None = None
 
 
-def bound_of(setting_mb: int, proc: Path = PROC, cgroups: Path = CGROUPS) -> Bound:
+def bound_of(setting_mb: int, proc: Path = PROC, cgroups: Path = CGROUPS) -> MemoryLimit:
     """Return the configured limit, or else the tightest limit of this process's cgroups."""
     if setting_mb:
-        return Bound(setting_mb << 20, "memory_limit_mb")
-    found = [bound for bound in _of_groups(proc, cgroups) if 0 < bound.limit < NO_LIMIT_BYTES]
-    return min(found, key=lambda bound: bound.limit, default=Bound())
+        return MemoryLimit(setting_mb << 20, "memory_limit_mb")
+    limits = [bound for bound in _cgroup_limits(proc, cgroups) if 0 < bound.limit < NO_LIMIT_BYTES]
+    return min(limits, key=lambda bound: bound.limit, default=MemoryLimit())
 
 
-def _of_groups(proc: Path, cgroups: Path) -> Iterator[Bound]:
-    for line in _text(proc / "cgroup").splitlines():
-        number, names, path = [*line.split(":", 2), "", ""][:3]
-        if number == "0" and not names:
+def _cgroup_limits(proc: Path, cgroups: Path) -> Iterator[MemoryLimit]:
+    for line in _read_text(proc / "cgroup").splitlines():
+        hierarchy_id, controllers, path = [*line.split(":", 2), "", ""][:3]
+        if hierarchy_id == "0" and not controllers:
             for folder in _folder_and_ancestors(cgroups, path):
-                yield Bound(_number(folder / "memory.max"), str(folder), _anon(folder, "anon"))
-        elif "memory" in names.split(","):
+                yield MemoryLimit(
+                    _read_int(folder / "memory.max"),
+                    str(folder),
+                    _anonymous_memory_stat(folder, "anon"),
+                )
+        elif "memory" in controllers.split(","):
             for folder in _folder_and_ancestors(cgroups / "memory", path):
-                limit = _number(folder / "memory.limit_in_bytes")
-                yield Bound(limit, str(folder), _anon(folder, "total_rss"))
+                limit = _read_int(folder / "memory.limit_in_bytes")
+                yield MemoryLimit(limit, str(folder), _anonymous_memory_stat(folder, "total_rss"))
 
 
 def _folder_and_ancestors(root: Path, path: str) -> Iterator[Path]:
@@ -56,17 +60,17 @@ def _folder_and_ancestors(root: Path, path: str) -> Iterator[Path]:
     yield root
 
 
-def _anon(folder: Path, name: str) -> tuple[Path, str]:
+def _anonymous_memory_stat(folder: Path, name: str) -> tuple[Path, str]:
     """Return where to read anonymous memory. Page cache is excluded because the kernel reclaims
     it."""
     return folder / "memory.stat", name
 
 
-def used_bytes(bound: Bound) -> int:
+def used_bytes(bound: MemoryLimit) -> int:
     """Return the bytes that currently count against the limit."""
     if bound.usage is not None:
         path, name = bound.usage
-        for line in _text(path).splitlines():
+        for line in _read_text(path).splitlines():
             key, _, value = line.partition(" ")
             if key == name:
                 return int(value)
@@ -75,16 +79,16 @@ def used_bytes(bound: Bound) -> int:
 
 def rss_bytes(proc: Path = PROC) -> int:
     """Return the resident memory of this process, or 0 if /proc is unavailable."""
-    fields = _text(proc / "statm").split()
+    fields = _read_text(proc / "statm").split()
     return int(fields[1]) * PAGE_BYTES if len(fields) > 1 else 0
 
 
-def _number(path: Path) -> int:
-    text = _text(path).strip()
+def _read_int(path: Path) -> int:
+    text = _read_text(path).strip()
     return int(text) if text.isdigit() else 0
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text(encoding="ascii")
     except (OSError, UnicodeDecodeError):

@@ -12,8 +12,8 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-WORK_S, REST_S = 0.001, 0.01
-RESTS_MAX = 120  # After this many sleeps, the computation runs at full speed.
+WORK_S, SLEEP_S = 0.001, 0.01
+SLEEPS_MAX = 120  # After this many sleeps, the computation runs at full speed.
 
 
 class ThreadThrottle:
@@ -21,18 +21,18 @@ class ThreadThrottle:
 
     def __init__(self, load: Callable[[], float]) -> None:
         self._load = load
-        self._rests_left = RESTS_MAX
+        self._sleeps_left = SLEEPS_MAX
 
-    def of(self, items: Iterable[T]) -> Iterator[T]:
+    def throttled(self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items, sleeping between them in proportion to the loop's load."""
         until_s = time.monotonic() + WORK_S
         for item in items:
             yield item
-            if self._rests_left and time.monotonic() > until_s:
+            if self._sleeps_left and time.monotonic() > until_s:
                 if load := self._load():
-                    self._rests_left -= 1
-                    time.sleep(REST_S * load)
+                    self._sleeps_left -= 1
+                    time.sleep(SLEEP_S * load)
                 until_s = time.monotonic() + WORK_S
 
 
-AT_ONCE = ThreadThrottle(lambda: 0.0)
+UNTHROTTLED = ThreadThrottle(lambda: 0.0)

@@ -1,5 +1,6 @@
-"""The `Vitals` class, which combines a node's health monitors and exports their metrics. `Level`
-tracks one limited resource, and `RecentLines` keeps the latest log lines for diagnostics."""
+"""The `Vitals` class, which combines a node's health monitors and exports their metrics.
+`ResourceUsage` tracks one limited resource, and `RecentLines` keeps the latest log lines for
+diagnostics."""
 
 from __future__ import annotations
 
@@ -15,12 +16,12 @@ from .event_loop_watchdog import LoopWatch
 
 log = logging.getLogger("quorate.vitals")
 
-LOGGERS = "quorate"
-ENOUGH_LEFT_SHARE = 0.8
-LAST_SHARE = 0.97  # Above this share of the memory limit, all new work is refused.
+ROOT_LOGGER = "quorate"
+RESUME_JOBS_SHARE = 0.8
+HARD_LIMIT_SHARE = 0.97  # Above this share of the memory limit, all new work is refused.
 LARGE_BYTES = 64 << 10  # Smaller requests skip the memory check.
 # Memory that a request needs, as multiples of its size: while it is handled, and afterwards.
-WORK_FACTOR, KEPT_FACTOR = 6, 2
+WORK_FACTOR, RETAINED_FACTOR = 6, 2
 QUEUE_JOB_BYTES = 512  # At this rate, a full queue of the smallest jobs takes half of the memory.
 CHECK_SHARE = 0.01  # Memory is measured at once after admitting this share of the limit.
 CHECK_FACTOR = 50  # Walking the heap may take at most 1/50 of the time.
@@ -47,22 +48,25 @@ class Vitals:
     ) -> None:
         self.recent = RecentLines()
         self.queues: Callable[[], dict[str, int]] = dict  # Returns the sizes of internal queues.
-        self._jobs_when_out: int | None = None
-        self._bound = memory.bound_of(memory_limit_mb)
-        self.memory = Level(
-            "MiB of memory", 1 << 20, self._bound.limit, "add memory or submit fewer jobs"
+        self._jobs_at_exhaustion: int | None = None
+        self._memory_limit = memory.bound_of(memory_limit_mb)
+        self.memory = ResourceUsage(
+            "MiB of memory", 1 << 20, self._memory_limit.limit, "add memory or submit fewer jobs"
         )
-        self._free, self._free_until_s = 0, 0.0  # Free heap bytes, and when to measure again.
+        self._free_heap_bytes, self._next_heap_walk_s = (
+            0,
+            0.0,
+        )  # Free heap bytes, and when to measure again.
         # Bytes of large requests: in flight, since the last memory check, and since the last heap
         # walk.
-        self._taking = self._taken = self._filled = 0
-        self.files = Level(
+        self._in_flight_bytes = self._bytes_since_check = self._bytes_since_heap_walk = 0
+        self.files = ResourceUsage(
             "file descriptors", 1, file_descriptors.limit(), "raise the limit (ulimit -n)"
         )
         self.loop = LoopWatch(observe_lag_ms, stall_warn_ms, stall_exit_s, on_stuck, self.check)
 
     def start(self) -> None:
-        logging.getLogger(LOGGERS).addHandler(self.recent)
+        logging.getLogger(ROOT_LOGGER).addHandler(self.recent)
 
     def watch(self) -> None:
         """Start the event loop watchdog. Call this once the loop's timers fire."""
@@ -70,7 +74,7 @@ class Vitals:
 
     def stop(self) -> None:
         self.loop.stop()
-        logging.getLogger(LOGGERS).removeHandler(self.recent)
+        logging.getLogger(ROOT_LOGGER).removeHandler(self.recent)
 
     def note_descriptor(self, number: int) -> bool:
         """Record a new connection's descriptor, and return False if too few are left to accept it.
@@ -78,19 +82,21 @@ class Vitals:
         files = self.files
         if number + 1 > files.used or not files.is_warned:
             files.note(number + 1)
-        return not files.is_out
+        return not files.is_exhausted
 
     def check(self) -> None:
         """Measure memory and descriptor use. Called about once a second, from any thread."""
-        used = memory.used_bytes(self._bound)
-        if used < WARN_SHARE * self._bound.limit:
-            self._free = 0
-        elif (begun_s := time.monotonic()) >= self._free_until_s:
-            self._free, self._filled = malloc_tuning.free_bytes(), 0
+        used = memory.used_bytes(self._memory_limit)
+        if used < WARN_SHARE * self._memory_limit.limit:
+            self._free_heap_bytes = 0
+        elif (begun_s := time.monotonic()) >= self._next_heap_walk_s:
+            self._free_heap_bytes, self._bytes_since_heap_walk = malloc_tuning.free_bytes(), 0
             ended_s = time.monotonic()
-            self._free_until_s = ended_s + CHECK_FACTOR * (ended_s - begun_s)
-        self.memory.note(used - max(self._free - self._filled * KEPT_FACTOR, 0))
-        self._taken = 0
+            self._next_heap_walk_s = ended_s + CHECK_FACTOR * (ended_s - begun_s)
+        self.memory.note(
+            used - max(self._free_heap_bytes - self._bytes_since_heap_walk * RETAINED_FACTOR, 0)
+        )
+        self._bytes_since_check = 0
         if self.files.is_warned:
             self.files.note(file_descriptors.count())
 
@@ -100,89 +106,93 @@ class Vitals:
         return self.memory.limit // QUEUE_JOB_BYTES or sys.maxsize
 
     @contextmanager
-    def taking_in(self, size: int) -> Iterator[str | None]:
+    def reserve_memory(self, size: int) -> Iterator[str | None]:
         """Reserve memory while a request of `size` bytes is handled. Yields None, or the reason
         to refuse the request. Reservations count concurrent requests before the kernel sees
         their use."""
         if size < LARGE_BYTES or not self.memory.limit:
             yield None
             return
-        needed = (self._taking + size) * WORK_FACTOR + self._taken * KEPT_FACTOR
+        needed = (
+            self._in_flight_bytes + size
+        ) * WORK_FACTOR + self._bytes_since_check * RETAINED_FACTOR
         if self.memory.used + needed > self.memory.limit:
             yield (
-                f"{self.memory.sentence()}, and a request of {size >> 10:,} KiB needs "
+                f"{self.memory.describe()}, and a request of {size >> 10:,} KiB needs "
                 f"{WORK_FACTOR} times as much until it is answered, in addition to other "
                 "requests"
             )
             return
-        self._taking += size
+        self._in_flight_bytes += size
         try:
             yield None
         finally:
-            self._taking -= size
-            self._taken += size
-            self._filled += size
-            if self._taken * KEPT_FACTOR > self.memory.limit * CHECK_SHARE:
+            self._in_flight_bytes -= size
+            self._bytes_since_check += size
+            self._bytes_since_heap_walk += size
+            if self._bytes_since_check * RETAINED_FACTOR > self.memory.limit * CHECK_SHARE:
                 self.check()
 
     def refusal(self, live_jobs: int) -> str | None:
         """Return the reason to refuse new work, or None. The process keeps the memory of finished
         jobs for reuse, so work is accepted again once a fifth of the live jobs have finished."""
-        if not self.memory.is_out:
-            self._jobs_when_out = None
+        if not self.memory.is_exhausted:
+            self._jobs_at_exhaustion = None
             return None
-        if self._jobs_when_out is None:
-            self._jobs_when_out = live_jobs
-        has_room = live_jobs < self._jobs_when_out * ENOUGH_LEFT_SHARE
-        if has_room and self.memory.share < LAST_SHARE:
+        if self._jobs_at_exhaustion is None:
+            self._jobs_at_exhaustion = live_jobs
+        has_room = live_jobs < self._jobs_at_exhaustion * RESUME_JOBS_SHARE
+        if has_room and self.memory.share < HARD_LIMIT_SHARE:
             return None
-        return self.memory.sentence()
+        return self.memory.describe()
 
     def warnings(self) -> list[str]:
         """Return one sentence for each resource that is running low."""
-        return [level.sentence() for level in (self.memory, self.files) if level.is_warned]
+        return [usage.describe() for usage in (self.memory, self.files) if usage.is_warned]
 
     def gauges(self) -> dict[str, float]:
         """Return gauges for `/metrics`. The standard process metrics cover descriptors and RSS."""
         return {
             "quorate_loop_stalls": self.loop.stalls_total,
-            "quorate_loop_longest_stall_seconds": self.loop.longest_s,
-            "quorate_memory_used_bytes": max(memory.used_bytes(self._bound) - self._free, 0),
-            "quorate_memory_limit_bytes": self._bound.limit,
+            "quorate_loop_longest_stall_seconds": self.loop.longest_stall_s,
+            "quorate_memory_used_bytes": max(
+                memory.used_bytes(self._memory_limit) - self._free_heap_bytes, 0
+            ),
+            "quorate_memory_limit_bytes": self._memory_limit.limit,
         }
 
     def facts(self) -> dict[str, object]:
         """Return resource figures for the diagnostics page."""
         return {
-            "memory_used_bytes": memory.used_bytes(self._bound),
-            "memory_limit_bytes": self._bound.limit,
-            "memory_limit_from": self._bound.source,
+            "memory_used_bytes": memory.used_bytes(self._memory_limit),
+            "memory_limit_bytes": self._memory_limit.limit,
+            "memory_limit_from": self._memory_limit.source,
             "resident_bytes": memory.rss_bytes(),
             "open_files": file_descriptors.count(),
             "open_files_limit": file_descriptors.limit(),
             "loop_stalls": self.loop.stalls_total,
-            "loop_longest_stall_seconds": round(self.loop.longest_s, 3),
+            "loop_longest_stall_seconds": round(self.loop.longest_stall_s, 3),
         }
 
 
-class Level:
+class ResourceUsage:
     """Tracks a limited resource, such as memory, against a warning threshold and a refusal
     threshold, and logs once when its use crosses one.
 
     A `limit` of 0 means unlimited. Messages show amounts divided by `divisor`.
     """
 
-    def __init__(self, what: str, divisor: int, limit: int, advice: str) -> None:
+    def __init__(self, description: str, divisor: int, limit: int, advice: str) -> None:
         self.limit = limit
         self.used = 0
         self.is_warned = False
-        self.is_out = False
-        self._description = what
+        self.is_exhausted = False
+        self._description = description
         self._divisor = divisor
         self._advice = advice
 
     def note(self, used: int) -> None:
-        """Record the current use, and update `is_warned` and `is_out`."""
+        """Record the current use, and update `is_warned` and `is_exhausted`."""
         self.used = used
         if not self.limit:
             return
@@ -190,23 +200,23 @@ class Level:
         if share >= WARN_SHARE and not self.is_warned:
             self.is_warned = True
             log.warning(
-                "this node is close to a resource limit, as %s: %s", self.sentence(), self._advice
+                "this node is close to a resource limit, as %s: %s", self.describe(), self._advice
             )
         elif share < WARN_SHARE - HYSTERESIS_SHARE and self.is_warned:
             self.is_warned = False
-            log.info("this node's resource usage is back to normal: %s", self.sentence())
-        if share >= REFUSE_SHARE and not self.is_out:
-            self.is_out = True
-            log.error("%s: new work is refused until usage falls", self.sentence())
+            log.info("this node's resource usage is back to normal: %s", self.describe())
+        if share >= REFUSE_SHARE and not self.is_exhausted:
+            self.is_exhausted = True
+            log.error("%s: new work is refused until usage falls", self.describe())
         elif share < REFUSE_SHARE - HYSTERESIS_SHARE:
-            self.is_out = False
+            self.is_exhausted = False
 
     @property
     def share(self) -> float:
         """The fraction of the limit that is in use, or 0.0 without a limit."""
         return self.used / self.limit if self.limit else 0.0
 
-    def sentence(self) -> str:
+    def describe(self) -> str:
         """Describe the current use and the limit in one sentence."""
         used, limit = self.used // self._divisor, self.limit // self._divisor
         return f"{used:,} of {limit:,} {self._description} are in use"
@@ -234,19 +244,25 @@ class RecentLines(logging.Handler):
             half = LINE_CHARACTERS_MAX // 2
             line = f"{line[:half]} ... {line[-half:]}"
         self._lines.append(line)
-        last = logging.lastResort
-        if last is not None and record.levelno >= last.level and self._is_alone(record.name):
-            last.handle(record)
+        last_resort = logging.lastResort
+        if (
+            last_resort is not None
+            and record.levelno >= last_resort.level
+            and self._is_only_handler(record.name)
+        ):
+            last_resort.handle(record)
 
-    def _is_alone(self, name: str) -> bool:
+    def _is_only_handler(self, name: str) -> bool:
         """Return whether the logger has only `RecentLines` handlers and this one is the first, so
         that several nodes in one process print a warning only once."""
         logger: logging.Logger | None = logging.getLogger(name)
-        found: list[logging.Handler] = []
+        handlers: list[logging.Handler] = []
         while logger is not None:
-            found += logger.handlers
+            handlers += logger.handlers
             logger = logger.parent if logger.propagate else None
-        return found[:1] == [self] and all(isinstance(one, RecentLines) for one in found)
+        return handlers[:1] == [self] and all(
+            isinstance(handler, RecentLines) for handler in handlers
+        )
 
     def lines(self) -> list[str]:
         """Return the buffered lines, oldest first."""

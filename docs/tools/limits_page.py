@@ -84,8 +84,8 @@ Steps of a workflow, including nested workflows | | wire.parsing.size_limits.STE
 Dependencies between the steps of a workflow | | api.workflows.validate_and_plan_steps.EDGES_MAX
 Runs in one rerun of a range of dates | | api.workflows.rerun_and_mark_steps.RUNS_MAX
 Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
-Jobs of one step at a time | | machine.workflows.advancing.OPEN_MAX
-Result that is passed to a later step | bytes | api.jobs.output_limits.PASSED_ON_BYTES_MAX
+Jobs of one step at a time | | machine.workflows.advancing.UNFINISHED_ITEMS_MAX
+Result that is passed to a later step | bytes | api.jobs.output_limits.CONSUMED_OUTPUT_BYTES_MAX
 Name of an event | characters | machine.published_event_table.NAME_CHARACTERS_MAX
 Time to live of an event | seconds | wire.events.TTL_SECONDS_MAX
 Event names that are stored at a time | | machine.published_event_table.EVENTS_MAX
@@ -109,7 +109,7 @@ Days in a calendar | | wire.calendars.DAYS_MAX
 Name of a lock | characters | machine.locks.NAME_CHARACTERS_MAX
 Time to live of a lock between renewals | seconds | wire.locks.TTL_SECONDS_MAX
 Places in a lock (semaphore) | | wire.locks.PLACES_MAX
-Waiters for one lock | | machine.locks.QUEUED_MAX
+Waiters for one lock | | machine.locks.WAITERS_MAX
 Content of a template | bytes | wire.template_parameters.CONTENT_BYTES_MAX
 Parameters of a template | | wire.template_parameters.PARAMETERS_MAX
 Value of a secret | bytes | wire.parsing.stored_secret_references.SECRET_BYTES_MAX

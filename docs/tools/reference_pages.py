@@ -24,7 +24,7 @@ from prometheus_client import CollectorRegistry
 
 import quorate
 from cluster.api.errors import KINDS
-from cluster.projections.metrics import EXPLAINED, RENAMED
+from cluster.projections.metrics import GAUGE_ALIASES, GAUGE_HELP
 from cluster.settings.file_env_and_flags import flag_of, variable_of
 from quorate.cli.command_line import build_parser
 from quorate.integrations import prometheus
@@ -248,7 +248,7 @@ async def node_families() -> list[Any]:
 def metric_row(family: Any, labels: Sequence[str]) -> tuple[str, ...]:
     name = family.name + ("_total" if family.type == "counter" else "")
     text = sentence(family.documentation)
-    if older := next((old for old, (new, _) in RENAMED.items() if new == name), None):
+    if older := next((old for old, (new, _) in GAUGE_ALIASES.items() if new == name), None):
         text += f" Also exported as `{older}`."
     if labels:
         text += f" Labels: {', '.join(f'`{label}`' for label in labels)}."
@@ -260,10 +260,10 @@ def metrics() -> Iterator[str]:
     rows = [
         metric_row(family, getattr(family, "_labelnames", ()))
         for family in asyncio.run(node_families())
-        if family.name not in RENAMED
+        if family.name not in GAUGE_ALIASES
     ]
     tls = "quorate_raft_tls_days_left"  # Only a node with TLS exports it.
-    rows.append((f"`{tls}`", f"*Gauge.* {sentence(EXPLAINED[tls])}"))
+    rows.append((f"`{tls}`", f"*Gauge.* {sentence(GAUGE_HELP[tls])}"))
     groups: dict[str, list[tuple[str, ...]]] = {}
     for row in sorted(rows):
         title = next(title for title, pattern in METRIC_GROUPS if re.search(pattern, row[0]))
@@ -275,7 +275,7 @@ def metrics() -> Iterator[str]:
     registry = CollectorRegistry()
     counters = vars(prometheus._Prometheus(registry)).values()
     rows = [metric_row(each.describe()[0], each._labelnames) for each in counters]
-    slots = prometheus._Slots(typing.cast(Any, argparse.Namespace(running=0, slots=0)))
+    slots = prometheus._SlotsCollector(typing.cast(Any, argparse.Namespace(running=0, slots=0)))
     rows += [metric_row(family, ()) for family in slots.collect()]
     yield "## Exported by workers"
     yield "A worker exports these metrics if you [enable them](../use/integrations.md)."

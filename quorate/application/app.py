@@ -198,7 +198,7 @@ class Scheduler:
             raise TaskDefinitionError(
                 "the decorator was not called: write @app.task() with parentheses"
             )
-        given = {
+        job_options = {
             "queue": queue,
             "priority": priority,
             "max_retries": max_retries,
@@ -220,16 +220,16 @@ class Scheduler:
             "on_success": on_success,
             "on_failure": on_failure,
         }
-        options = {option: value for option, value in given.items() if value is not None}
+        options = {option: value for option, value in job_options.items() if value is not None}
         if batch is not None:
             from .batch_task_option import check_batch
 
             check_batch(batch, kind, JOB_TIMEOUT_SECONDS if timeout is None else timeout)
-        final: tuple[Any, ...] = (non_retryable,)
+        non_retryable_types: tuple[Any, ...] = (non_retryable,)
         if not isinstance(non_retryable, (type, str)):
-            final = tuple(non_retryable)
+            non_retryable_types = tuple(non_retryable)
 
-        def make(function: Callable[..., Any]) -> Task[Any]:
+        def decorator(function: Callable[..., Any]) -> Task[Any]:
             function = as_function(function, name)
             task: Task[Any] = Task(
                 self,
@@ -238,7 +238,7 @@ class Scheduler:
                 kind=kind_of(function, kind, runs_in),
                 runs_in=runs_in,
                 options=options,
-                non_retryable=final,
+                non_retryable=non_retryable_types,
                 is_plain=kind is None and not inspect.iscoroutinefunction(function),
                 batch=batch,
             )
@@ -249,7 +249,7 @@ class Scheduler:
                 raise TaskDefinitionError(
                     f"the cache option of task {task.name} is invalid: {error}"
                 ) from None
-            check_function(function, task.name, final, is_batch=batch is not None)
+            check_function(function, task.name, non_retryable_types, is_batch=batch is not None)
             if task.name in self.tasks:
                 raise TaskDefinitionError(
                     f"two tasks are named {task.name!r}; give one of them another name"
@@ -257,7 +257,7 @@ class Scheduler:
             self.tasks[task.name] = task
             return task
 
-        return make
+        return decorator
 
     def lock(self, name: str, *, ttl: Duration = 30, wait: Duration | None = None) -> Lock:
         """Returns a cluster-wide lock. Use `async with app.lock("db:42"):`, or `with` in a plain
@@ -319,7 +319,7 @@ class Scheduler:
             TaskDefinitionError: An option is invalid, or the id is taken.
             PayloadInvalid: The task's function does not accept the payload.
         """
-        return self._declaring(id, payload, {**options, "schedule": expression})
+        return self._schedule_decorator(id, payload, {**options, "schedule": expression})
 
     def every(
         self,
@@ -331,7 +331,7 @@ class Scheduler:
     ) -> Callable[[Work], Work]:
         """Returns a decorator that runs a task every `interval`. The other arguments are as for
         `cron`."""
-        return self._declaring(id, payload, {**options, "every": to_seconds(interval)})
+        return self._schedule_decorator(id, payload, {**options, "every": to_seconds(interval)})
 
     def on(
         self, event: str, *, id: str | None = None, **options: Unpack[ReactionOptions]
@@ -381,7 +381,7 @@ class Scheduler:
 
         return declare(self, name, parameters, options)
 
-    def _declaring(
+    def _schedule_decorator(
         self, id: str | None, payload: Any, options: Mapping[str, Any]
     ) -> Callable[[Work], Work]:
         try:
@@ -390,12 +390,12 @@ class Scheduler:
             raise TaskDefinitionError(str(error)) from error
 
         def declare(task: Work) -> Work:
-            self._declare(task, id, payload, options)
+            self._declare_schedule(task, id, payload, options)
             return task
 
         return declare
 
-    def _declare(
+    def _declare_schedule(
         self, task: Task[Any] | Flow, id: str | None, payload: Any, options: Mapping[str, Any]
     ) -> None:
         from .workflow_functions import Flow

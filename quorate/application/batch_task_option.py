@@ -44,7 +44,7 @@ class Batch:
             raise TaskDefinitionError(f"coalesce must be 'latest' or left out, not {coalesce!r}")
         self.size = size
         self.wait_seconds = to_seconds(wait)
-        self.key_of = _field(key) if isinstance(key, str) else key or _same
+        self.key_of = _field_getter(key) if isinstance(key, str) else key or _constant_key
         self.coalesce = coalesce
 
 
@@ -67,11 +67,11 @@ def check_batch(batch: Any, kind: str | None, timeout: Duration) -> None:
         )
 
 
-def _same(item: Any) -> object:
+def _constant_key(item: Any) -> object:
     return None
 
 
-def _field(name: str) -> Callable[[Any], object]:
+def _field_getter(name: str) -> Callable[[Any], object]:
     """Returns a function that reads this field from an object or a dict."""
     of_object, of_mapping = operator.attrgetter(name), operator.itemgetter(name)
 

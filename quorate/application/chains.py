@@ -43,8 +43,8 @@ class GroupRun(Run):
     async def result(self, timeout: Duration | None = None) -> list[Any]:
         """Returns the results of the group's jobs, in order. Raises the same errors as
         `Run.result`."""
-        found = await super().result(timeout)
-        return [found] if self._size == 1 else list(found.values()) if self._size else []
+        results = await super().result(timeout)
+        return [results] if self._size == 1 else list(results.values()) if self._size else []
 
 
 class Group:
@@ -70,7 +70,9 @@ class Group:
         return SyncRun(thread.call(self._begin(client.workflows, key)), thread)
 
     async def _begin(self, workflows: Workflows, key: str | None) -> GroupRun:
-        steps = [_wire(self._app, link, str(n), []) for n, link in enumerate(self.links, 1)]
+        steps = [
+            _workflow_step(self._app, link, str(n), []) for n, link in enumerate(self.links, 1)
+        ]
         view = await workflows.submit("group", steps or [NOTHING], key=key)
         return GroupRun(workflows, view.id, len(self.links), view)
 
@@ -107,19 +109,22 @@ class Chain:
         return Run(workflows, view.id, view)
 
     def _steps(self) -> Iterator[Wire]:
-        before: list[str] = []
+        dependencies: list[str] = []
         previous: Any = UNSET  # A reference to the result of the previous link.
         for n, link in enumerate(self.links, 1):
-            several = list(link.links) if isinstance(link, Group) else [link]
-            ids = [f"{n}.{m}" if len(several) > 1 else str(n) for m in range(1, len(several) + 1)]
-            for step_id, each in zip(ids, several, strict=True):
-                yield _wire(self._app, each, step_id, before, previous)
+            members = list(link.links) if isinstance(link, Group) else [link]
+            ids = [f"{n}.{m}" if len(members) > 1 else str(n) for m in range(1, len(members) + 1)]
+            for step_id, member in zip(ids, members, strict=True):
+                yield _workflow_step(self._app, member, step_id, dependencies, previous)
             outputs = [{"$output": step_id} for step_id in ids]
-            before, previous = ids or before, outputs if isinstance(link, Group) else outputs[0]
+            dependencies, previous = (
+                ids or dependencies,
+                outputs if isinstance(link, Group) else outputs[0],
+            )
 
 
-def _wire(
-    app: Scheduler, link: Link, step_id: str, before: list[str], previous: Any = UNSET
+def _workflow_step(
+    app: Scheduler, link: Link, step_id: str, dependencies: list[str], previous: Any = UNSET
 ) -> Wire:
     """Returns a link as a workflow step of the HTTP API, including its task's undo."""
     if isinstance(link, Task):
@@ -127,9 +132,9 @@ def _wire(
             request = link.request(UNSET, {})
         else:
             request = job_request(link.name, UNSET, require_fixed(link.options, link.name))
-            handed = link.signature().handed(previous)
+            arguments = link.signature().handed(previous)
             request.payload = msgspec.Raw(
-                msgspec.json.encode(previous if handed is UNSET else handed)
+                msgspec.json.encode(previous if arguments is UNSET else arguments)
             )
     elif isinstance(link, JobRequest):
         request = link
@@ -137,7 +142,7 @@ def _wire(
         raise TaskDefinitionError(
             f"{link!r} is not a task, a job or a group, so it cannot be part of a chain or group"
         )
-    step = {**request.to_step(), "id": step_id, "after": before}
+    step = {**request.to_step(), "id": step_id, "after": dependencies}
     task = app.tasks.get(request.name)
     if task is not None and (undo := task.undo_request()) is not None:
         step["undo"] = undo

@@ -41,38 +41,41 @@ def require_fixed(options: Values, task: str) -> Values:
 def computed(options: Values, arguments: Values, task: str) -> dict[str, Any]:
     """Returns the options with each function replaced by its value. A key whose function returns
     None is left out."""
-    found = dict(options)
+    resolved = dict(options)
     for name in COMPUTED:
         if name in options:
             values = {
-                key: _value(value, arguments, f"task {task}, {name}[{key!r}]")
+                key: _evaluate(value, arguments, f"task {task}, {name}[{key!r}]")
                 for key, value in options[name].items()
             }
-            found[name] = {
+            resolved[name] = {
                 key: str(value) if name == "keys" else value
                 for key, value in values.items()
                 if value is not None
             }
-    if "costs" in found:
-        known = found.get("keys", {})
-        found["costs"] = {key: cost for key, cost in found["costs"].items() if key in known}
-    return found
+    if "costs" in resolved:
+        keys = resolved.get("keys", {})
+        resolved["costs"] = {key: cost for key, cost in resolved["costs"].items() if key in keys}
+    return resolved
 
 
-def _value(value: Any, arguments: Values, where: str) -> Any:
-    return value(**_taken(value, arguments, where)) if callable(value) else value
+def _evaluate(value: Any, arguments: Values, where: str) -> Any:
+    return value(**_select_arguments(value, arguments, where)) if callable(value) else value
 
 
-def _taken(function: Callable[..., Any], arguments: Values, where: str) -> dict[str, Any]:
+def _select_arguments(
+    function: Callable[..., Any], arguments: Values, where: str
+) -> dict[str, Any]:
     """Selects the job's arguments that a key function takes, by name. A single parameter with
     another name receives the first argument."""
     parameters = header_of(function).parameters
-    names = [name for name, each in parameters.items() if each.default is each.empty]
-    if all(name in arguments for name in names):
+    required_names = [name for name, each in parameters.items() if each.default is each.empty]
+    if all(name in arguments for name in required_names):
         return {name: arguments[name] for name in parameters if name in arguments}
-    if len(names) == 1 and arguments:
-        return {names[0]: next(iter(arguments.values()))}
+    if len(required_names) == 1 and arguments:
+        return {required_names[0]: next(iter(arguments.values()))}
     raise TaskDefinitionError(
         f"{where}: the function that computes this limit key or rate-limit cost takes "
-        f"{', '.join(names)}, but the job's arguments are {', '.join(arguments) or 'empty'}"
+        f"{', '.join(required_names)}, but the job's arguments are "
+        f"{', '.join(arguments) or 'empty'}"
     )

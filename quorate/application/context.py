@@ -96,6 +96,7 @@ class Context(Calls):
 
     __slots__ = (
         "_cancelled",
+        "_checkpoint_state",
         "_earlier_checkpoint",
         "_function",
         "_log",
@@ -103,7 +104,6 @@ class Context(Calls):
         "_port",
         "_store",
         "_waiters",
-        "_work_done",
         "attempt",
         "failures",
         "has_sent",
@@ -155,7 +155,7 @@ class Context(Calls):
         self.is_cleaning_up = False
         self.has_sent = False  # Whether the attempt may have sent stream chunks.
         self._earlier_checkpoint = checkpoint
-        self._work_done: WorkDone | None = None
+        self._checkpoint_state: WorkDone | None = None
         self._function: Function | None = None
         self._store: Store | None = None
         self.threads: Threads | None = None  # threads that wait for durable calls
@@ -253,8 +253,8 @@ class Context(Calls):
         reason = self.stop_reason
         if reason not in ("shutdown", "timeout"):
             return reason in ("lost", "waiting")
-        repeats = getattr(self._port, "repeats_of", None)
-        if repeats is not None and reason not in repeats(self):
+        repeats_of = getattr(self._port, "repeats_of", None)
+        if repeats_of is not None and reason not in repeats_of(self):
             return False
         return reason == "shutdown" or self.failures < self.max_retries
 
@@ -327,7 +327,7 @@ class Context(Calls):
     @property
     def last_checkpoint(self) -> Any:
         """The value that any attempt of this job last passed to `checkpoint`, or None."""
-        return self._done().state
+        return self._checkpoints().state
 
     def checkpoint(self, state: Any) -> None:
         """Saves the job's progress, which the next attempt reads from `last_checkpoint`.
@@ -341,11 +341,11 @@ class Context(Calls):
         Raises:
             CheckpointTooLarge: The value is larger. The previous checkpoint is kept.
         """
-        self._done().keep(state)
+        self._checkpoints().keep(state)
 
     def step(self, name: str) -> Step:
         """Returns a named part of the job whose progress survives retries. See `Step`."""
-        return self._done().step(name)
+        return self._checkpoints().step(name)
 
     def function(self) -> Function:
         """Returns this attempt's `Function`, which runs and replays its durable steps and waits. It
@@ -415,15 +415,15 @@ class Context(Calls):
 
     def hurry_checkpoint(self) -> None:
         """Sends the latest checkpoint at once, with the lines that were logged before it."""
-        if (hurry := getattr(self._port, "hurry_checkpoint", None)) is not None:
-            hurry()
+        if (flush := getattr(self._port, "hurry_checkpoint", None)) is not None:
+            flush()
 
-    def _done(self) -> WorkDone:
-        if self._work_done is None:
+    def _checkpoints(self) -> WorkDone:
+        if self._checkpoint_state is None:
             from .attempts.checkpoints import WorkDone
 
-            self._work_done = WorkDone(self._earlier_checkpoint, self.keep_work)
-        return self._work_done
+            self._checkpoint_state = WorkDone(self._earlier_checkpoint, self.keep_work)
+        return self._checkpoint_state
 
     @property
     def left(self) -> bytes:
@@ -514,8 +514,8 @@ class Context(Calls):
         self.stop_reason = reason if self.is_cleaning_up else self.stop_reason or reason
         self.is_cleaning_up = False
         self._cancelled = True
-        for started in [*self.offspring.values()] if self.stop_reason == "cancelled" else ():
-            started.end()
+        for child_jobs in [*self.offspring.values()] if self.stop_reason == "cancelled" else ():
+            child_jobs.end()
         waiting = [waiter for waiter in self._waiters or () if not waiter.done()]
         for waiter in waiting:
             waiter.set_result(None)

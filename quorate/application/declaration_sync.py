@@ -48,7 +48,7 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
     specs = app.schedules
     if app.name:
         specs = [_tagged(spec, _tag(app)) for spec in specs]
-    views, refused = [], None
+    views, first_error = [], None
     for spec in specs:  # A refused schedule does not stop the others.
         try:
             views.append(await client.schedules.ensure(spec))
@@ -58,19 +58,21 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
             logger.error(
                 "the cluster refused to store the declared schedule %s: %s", spec.id, error
             )
-            refused = refused or error
-    for reaction in app.reactions:
+            first_error = first_error or error
+    for declared_rule in app.reactions:
         try:
-            rule = reaction.rule()
-            await client.rules.set(reaction.name, rule.event, rule.job, rule.when)
+            rule = declared_rule.rule()
+            await client.rules.set(declared_rule.name, rule.event, rule.job, rule.when)
         except Unavailable:
             raise
         except QuorateError as error:
             logger.error(
-                "the cluster refused to store the declared event rule %s: %s", reaction.name, error
+                "the cluster refused to store the declared event rule %s: %s",
+                declared_rule.name,
+                error,
             )
-            refused = refused or error
-    refused = await _sync_templates(app, client) or refused
+            first_error = first_error or error
+    first_error = await _sync_templates(app, client) or first_error
     for view in await gone(app, client):
         logger.warning(
             "schedule %s is no longer in the code of %s, but still runs: `quorate "
@@ -79,8 +81,8 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
             app.name,
             app.name,
         )
-    if refused is not None:
-        raise refused
+    if first_error is not None:
+        raise first_error
     return views
 
 
@@ -98,19 +100,19 @@ async def _sync_templates(app: Scheduler, client: Client) -> QuorateError | None
             digests[name] = template.digest
         except QuorateError as error:
             failures.append(_log_refusal(name, error))
-    code = app.name or app.module
-    source = f"{DECLARED}{code}"[:LABEL_CHARACTERS_MAX]
+    app_name = app.name or app.module
+    source = f"{DECLARED}{app_name}"[:LABEL_CHARACTERS_MAX]
     try:
-        compared = await client.templates.compare(digests, source=source)
-        failures += await _store(app, client, source, digests, compared.differ)
+        comparison = await client.templates.compare(digests, source=source)
+        failures += await _store_templates(app, client, source, digests, comparison.differ)
     except Unavailable:
         raise
     except QuorateError as error:
         logger.error("none of the declared templates could be stored: %s", error)
         return error
-    for name in compared.others:
+    for name in comparison.others:
         if name not in app.templates:
-            logger.warning(GONE, name, code, name)
+            logger.warning(GONE, name, app_name, name)
     return failures[0] if failures else None
 
 
@@ -119,7 +121,7 @@ def _log_refusal(name: str, error: QuorateError) -> QuorateError:
     return error
 
 
-async def _store(
+async def _store_templates(
     app: Scheduler, client: Client, source: str, digests: Mapping[str, str], names: Sequence[str]
 ) -> list[QuorateError]:
     """Stores these templates, and returns the errors of those that the cluster has refused. An
@@ -128,11 +130,11 @@ async def _store(
     All workers start at once after a deploy. So each stores a few templates in random order, and
     then checks which ones are still missing.
     """
-    left, failures = [*names], list[QuorateError]()
-    random.shuffle(left)
-    while left:
-        some, left = left[:TEMPLATES_AT_ONCE], left[TEMPLATES_AT_ONCE:]
-        for name in some:
+    remaining, failures = [*names], list[QuorateError]()
+    random.shuffle(remaining)
+    while remaining:
+        batch, remaining = remaining[:TEMPLATES_AT_ONCE], remaining[TEMPLATES_AT_ONCE:]
+        for name in batch:
             try:
                 await client.templates.bring(name, app.templates[name].content, source)
             except Unavailable:
@@ -141,9 +143,9 @@ async def _store(
                 if error.code in FOR_ALL:
                     raise
                 failures.append(_log_refusal(name, error))
-        if left:
-            rest = {name: digests[name] for name in left}
-            left = [*(await client.templates.compare(rest, source=source)).differ]
+        if remaining:
+            remaining_digests = {name: digests[name] for name in remaining}
+            remaining = [*(await client.templates.compare(remaining_digests, source=source)).differ]
     return failures
 
 

@@ -50,18 +50,20 @@ class DeclaredRule(msgspec.Struct, frozen=True):
 
     def rule(self) -> RuleRequest:
         """Returns the request that stores this rule. Raises TaskDefinitionError."""
-        about = f"@app.on({self.event!r}) of task {self.task.name}"
+        description = f"@app.on({self.event!r}) of task {self.task.name}"
         if is_computed(self.task.options):
             raise TaskDefinitionError(
-                f"{about}: in an event rule, limit keys (keys=) and their rate-limit costs "
+                f"{description}: in an event rule, limit keys (keys=) and their rate-limit costs "
                 "(costs=) must be fixed values, not functions"
             )
         when = [
             {"op": "==", "value": value, "pointer": _pointer(name)}
             for name, value in self.options.get("when", {}).items()
         ]
-        own = {name: value for name, value in self.options.items() if name not in ("when", "key")}
-        job = {**option_fields({**self.task.options, **own}), "name": self.task.name}
+        rule_options = {
+            name: value for name, value in self.options.items() if name not in ("when", "key")
+        }
+        job = {**option_fields({**self.task.options, **rule_options}), "name": self.task.name}
         if "key" in self.options:
             job["key"] = _pointer(self.options["key"])
         try:
@@ -69,7 +71,7 @@ class DeclaredRule(msgspec.Struct, frozen=True):
             encoded = payloads.encode({"event": self.event, "job": job, "when": when})
             return msgspec.json.decode(encoded, type=RuleRequest)
         except (msgspec.ValidationError, PayloadInvalid) as error:
-            raise TaskDefinitionError(f"the event rule {about} is invalid: {error}") from None
+            raise TaskDefinitionError(f"the event rule {description} is invalid: {error}") from None
 
 
 def task_started_by(app: Scheduler, given: Any) -> Task[Any]:
@@ -90,8 +92,8 @@ def task_started_by(app: Scheduler, given: Any) -> Task[Any]:
         run = await given.submit(payload={"event": event, "body": body}, key=f"job {ctx.job_id}")
         return run.id
 
-    made: Task[Any] = app.task(name=f"begin {given.name}")(begin)
-    return made
+    starter_task: Task[Any] = app.task(name=f"begin {given.name}")(begin)
+    return starter_task
 
 
 def _pointer(name: str) -> str:

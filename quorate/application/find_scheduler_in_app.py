@@ -48,8 +48,8 @@ def scheduler_of(value: Any, module: str = "") -> Scheduler | None:
     known."""
     if isinstance(value, Scheduler):
         return value
-    give = getattr(type(value), CARRIER, None)
-    found = give(value, module) if callable(give) else None
+    get_scheduler = getattr(type(value), CARRIER, None)
+    found = get_scheduler(value, module) if callable(get_scheduler) else None
     return found if isinstance(found, Scheduler) else None
 
 

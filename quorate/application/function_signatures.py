@@ -106,28 +106,28 @@ class Signature(msgspec.Struct, frozen=True):
             named[name] = value
         for name in named:
             if name in OPTIONS and name not in self.names[: len(args)]:
-                place = f"in payload={{{name!r}: ...}}" if self.is_named else "by position"
+                how = f"in payload={{{name!r}: ...}}" if self.is_named else "by position"
                 raise TypeError(
                     f"{owner}: {name} is both an argument and an option of the job: give "
-                    f"the argument {place}, and the option as with_options({name}=...)"
+                    f"the argument {how}, and the option as with_options({name}=...)"
                 )
         if not self.is_named:
             return named[self.names[0]], options
         if self.is_ambiguous_alone and self.might_be_all(args):
-            _warn(owner, self.names[0])
+            _warn_of_ambiguous_mapping(owner, self.names[0])
         return {name: named[name] for name in self.names if name in named}, options
 
     def _split_explicit_payload(
-        self, args: Sequence[Any], given: Mapping[str, Any], owner: str
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], owner: str
     ) -> tuple[Any, dict[str, Any]]:
-        options = {name: value for name, value in given.items() if name != "payload"}
+        options = {name: value for name, value in kwargs.items() if name != "payload"}
         others = sorted(options.keys() & set(self.names) - OPTIONS)
         if args or others:
             raise TypeError(
                 f"{owner}: payload= holds all arguments, so do not pass any others "
                 f"({', '.join(others) or 'by position'})"
             )
-        return given["payload"], options
+        return kwargs["payload"], options
 
     def _is_whole_payload(self, args: Sequence[Any], named: Mapping[str, Any], owner: str) -> bool:
         is_alone = self.needs_names and len(args) == 1 and named.keys() <= OPTIONS
@@ -183,7 +183,7 @@ def _warn_of_positional_payload(owner: str, name: str) -> None:
 
 
 @cache
-def _warn(owner: str, name: str) -> None:
+def _warn_of_ambiguous_mapping(owner: str, name: str) -> None:
     """Warns that a mapping is passed as one argument although it looks like the whole payload. It
     warns once per task, because untrusted values could otherwise flood the log."""
     logger.warning(
@@ -210,34 +210,38 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
     hints = _hints_of(function, name)
     parameters = parameters_of(function, name)
     context = next((p.name for p in parameters if is_context(p.name, hints)), None)
-    takes = [p for p in parameters if p.name != context]
-    binding = early = bind(takes, hints, f"task {name}")
+    payload_parameters = [p for p in parameters if p.name != context]
+    binding = early_binding = bind(payload_parameters, hints, f"task {name}")
     ended_jobs = [
-        p for p in takes if is_ended_job(hints.get(p.name))
+        p for p in payload_parameters if is_ended_job(hints.get(p.name))
     ]  # The cluster fills these in.
     if any(p.name == "job" for p in ended_jobs):
-        takes_early = [p.replace(default=None) if p.name == "job" else p for p in takes]
-        early = bind(takes_early, hints, f"task {name}")
-    own = [p for p in takes if p not in ended_jobs]
-    needed = tuple(p.name for p in own if p.default is p.empty)
-    is_named = len(takes) > 1 or bool(ended_jobs)
-    takes_any = any(p.name == "job" for p in takes) or (binding.takes_object and not is_named)
+        early_parameters = [
+            p.replace(default=None) if p.name == "job" else p for p in payload_parameters
+        ]
+        early_binding = bind(early_parameters, hints, f"task {name}")
+    caller_parameters = [p for p in payload_parameters if p not in ended_jobs]
+    required = tuple(p.name for p in caller_parameters if p.default is p.empty)
+    is_named = len(payload_parameters) > 1 or bool(ended_jobs)
+    takes_any = any(p.name == "job" for p in payload_parameters) or (
+        binding.takes_object and not is_named
+    )
     returns = hints.get("return", Any)
-    positional = sum(p.kind is p.POSITIONAL_OR_KEYWORD for p in takes)
+    positional = sum(p.kind is p.POSITIONAL_OR_KEYWORD for p in payload_parameters)
     return Signature(
         context,
         binding.read,
         binding.check,
-        early.check,
+        early_binding.check,
         returns if payloads.is_readable(returns) else Any,
-        names=tuple(p.name for p in takes),
+        names=tuple(p.name for p in payload_parameters),
         positional=positional,
         is_named=is_named,
-        is_ambiguous_alone=len(needed) < 2 and binding.takes_object and bool(own),
-        needs_names=len(needed) > 1 or (is_named and not (binding.takes_object and positional)),
-        does_with_one=len(needed) < 2 and bool(own),
-        needed=needed,
-        asks_for_nothing=not (needed or ended_jobs or takes_any),
+        is_ambiguous_alone=len(required) < 2 and binding.takes_object and bool(caller_parameters),
+        needs_names=len(required) > 1 or (is_named and not (binding.takes_object and positional)),
+        does_with_one=len(required) < 2 and bool(caller_parameters),
+        needed=required,
+        asks_for_nothing=not (required or ended_jobs or takes_any),
         read_all=binding.read_all,
         read_one=binding.read_one,
     )
@@ -295,8 +299,8 @@ def as_function(function: Callable[..., Any], name: str | None) -> Callable[...,
     callable that cannot be a task, such as a generator."""
     if not callable(function):
         raise TaskDefinitionError(f"{function!r} is not callable, so it cannot be a task")
-    code = _code_of(function)
-    if inspect.isgeneratorfunction(code) or inspect.isasyncgenfunction(code):
+    underlying = _underlying_function(function)
+    if inspect.isgeneratorfunction(underlying) or inspect.isasyncgenfunction(underlying):
         raise TaskDefinitionError(
             f"{_name(function)} has a `yield`, so calling it only creates a generator: "
             "return a list, or submit a job for each part"
@@ -314,15 +318,15 @@ def as_function(function: Callable[..., Any], name: str | None) -> Callable[...,
     def call(*args: Any, **kwargs: Any) -> Any:
         return function(*args, **kwargs)
 
-    made: Any = call_async if is_async(function) else call
-    made.__name__ = made.__qualname__ = name
+    wrapper: Any = call_async if is_async(function) else call
+    wrapper.__name__ = wrapper.__qualname__ = name
     # This also sets `__wrapped__`, in whose module the annotations are resolved.
-    functools.update_wrapper(made, code, ("__doc__", *ATTRIBUTES), updated=())
-    made.__signature__ = header_of(function)
-    return made  # type: ignore[no-any-return]
+    functools.update_wrapper(wrapper, underlying, ("__doc__", *ATTRIBUTES), updated=())
+    wrapper.__signature__ = header_of(function)
+    return wrapper  # type: ignore[no-any-return]
 
 
-def _code_of(function: Callable[..., Any]) -> Any:
+def _underlying_function(function: Callable[..., Any]) -> Any:
     while isinstance(function, partial):
         function = function.func
     return function if _has_a_name(function) else type(function).__call__

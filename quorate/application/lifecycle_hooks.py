@@ -58,13 +58,13 @@ class Hooks:
     def process_start(self, hook: F) -> F:
         """Registers a plain function that runs at the start of each process that runs jobs,
         including the worker's own process."""
-        self._process_start.append(_plain(hook))
+        self._process_start.append(_require_sync(hook))
         return hook
 
     def process_stop(self, hook: F) -> F:
         """Registers a plain function that runs when a process that runs jobs exits, unless the
         process is killed."""
-        self._process_stop.append(_plain(hook))
+        self._process_stop.append(_require_sync(hook))
         return hook
 
     def before_job(self, hook: F) -> F:
@@ -99,14 +99,14 @@ class Hooks:
         """Runs the `worker_start` hooks. Raises HookFailed."""
         for hook in self._worker_start:
             try:
-                await _settled(hook())
+                await _maybe_await(hook())
             except Exception as error:
-                raise _failed(hook, error) from error
+                raise _hook_error(hook, error) from error
 
     async def stop_worker(self) -> None:
         for hook in reversed(self._worker_stop):
             try:
-                await _settled(hook())
+                await _maybe_await(hook())
             except Exception:
                 logger.exception("the lifecycle hook %s failed", _name(hook))
 
@@ -116,7 +116,7 @@ class Hooks:
             try:
                 hook()
             except Exception as error:
-                raise _failed(hook, error) from error
+                raise _hook_error(hook, error) from error
 
     def stop_process(self) -> None:
         for hook in reversed(self._process_stop):
@@ -159,27 +159,27 @@ class Hooks:
                 failure = error
                 raise
             finally:
-                for end in after:
+                for after_hook in after:
                     try:
-                        end(context, failure)
+                        after_hook(context, failure)
                     except Exception:
-                        logger.exception("the lifecycle hook %s failed", _name(end))
+                        logger.exception("the lifecycle hook %s failed", _name(after_hook))
 
         async def run_async(**arguments: Any) -> Any:
             context, failure = current(), None
             try:
                 for hook in before:
-                    await _settled(hook(context))
+                    await _maybe_await(hook(context))
                 return await chain(context, arguments)()
             except BaseException as error:
                 failure = error
                 raise
             finally:
-                for end in after:
+                for after_hook in after:
                     try:
-                        await _settled(end(context, failure))
+                        await _maybe_await(after_hook(context, failure))
                     except Exception:
-                        logger.exception("the lifecycle hook %s failed", _name(end))
+                        logger.exception("the lifecycle hook %s failed", _name(after_hook))
 
         return watched(task, run_async if is_async else run)
 
@@ -188,7 +188,7 @@ def _is_async(hook: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(hook)
 
 
-def _plain(hook: F) -> F:
+def _require_sync(hook: F) -> F:
     if _is_async(hook):
         raise TaskDefinitionError(
             f"the lifecycle hook {_name(hook)} must be a plain function, not async"
@@ -200,9 +200,9 @@ def _name(hook: Callable[..., Any]) -> str:
     return getattr(hook, "__name__", repr(hook))
 
 
-def _failed(hook: Callable[..., Any], error: Exception) -> HookFailed:
+def _hook_error(hook: Callable[..., Any], error: Exception) -> HookFailed:
     return HookFailed(f"the hook {_name(hook)} failed: {type(error).__name__}: {error}")
 
 
-async def _settled(value: Any) -> Any:
+async def _maybe_await(value: Any) -> Any:
     return await value if isinstance(value, Awaitable) else value

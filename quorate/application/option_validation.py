@@ -39,20 +39,20 @@ logger = logging.getLogger("quorate")
 
 SUCCESSORS = ("on_success", "on_failure")
 SCHEDULE_LINES = ("any_of", "except")
-_PLACE = re.compile(r" - at `(?:key` in `)?\$\.?([^`]*)`$")
+_ERROR_PATH = re.compile(r" - at `(?:key` in `)?\$\.?([^`]*)`$")
 _decode_job = msgspec.json.Decoder(CallbackRequest).decode
 
 
 def check_task(name: str, options: Mapping[str, Any]) -> None:
     """Validates the name and the job options of a task. Raises TaskDefinitionError."""
-    known = {option: value for option, value in options.items() if option != "release"}
+    static_options = {option: value for option, value in options.items() if option != "release"}
     try:
         for option in COMPUTED:
-            if option in known:
-                values = named(known, option)
-                known[option] = {k: v for k, v in values.items() if not callable(v)}
+            if option in static_options:
+                values = named(static_options, option)
+                static_options[option] = {k: v for k, v in values.items() if not callable(v)}
         require_release(options.get("release") or ANY)
-        _check(_decode_job, {"name": name, **_fields(known)})
+        _check(_decode_job, {"name": name, **_api_fields(static_options)})
     except (PayloadInvalid, TypeError, ValueError) as error:
         raise TaskDefinitionError(f"task {name} cannot be declared: {error}") from None
 
@@ -76,11 +76,13 @@ def check_function(
             "what Celery's bind=True provides, add a parameter `ctx: Context`",
             name,
         )
-    for annotation in _unreadable(function, parameters):
+    for annotation in _undecodable_types(function, parameters):
         payloads.decoder_for(annotation, f"task {name}")
 
 
-def _unreadable(function: Callable[..., Any], parameters: Iterable[inspect.Parameter]) -> list[Any]:
+def _undecodable_types(
+    function: Callable[..., Any], parameters: Iterable[inspect.Parameter]
+) -> list[Any]:
     """Returns the parameter types that neither msgspec nor pydantic can decode from JSON. The list
     is empty if the annotations cannot be resolved yet."""
     with suppress(Exception):  # an unfinished type may raise anything
@@ -98,19 +100,19 @@ def _unreadable(function: Callable[..., Any], parameters: Iterable[inspect.Param
     return []
 
 
-def _fields(options: Mapping[str, Any]) -> dict[str, Any]:
+def _api_fields(options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the options under their names in the HTTP API. Follow-up tasks are skipped, because
     their annotations may have forward references."""
     fields: dict[str, Any] = {}
     for name, value in options.items():
         try:
-            fields |= {} if _is_task(name, value) else option_fields({name: value})
+            fields |= {} if _is_follow_up_task(name, value) else option_fields({name: value})
         except ValueError as error:
             raise ValueError(f"the option {name} is invalid: {error}") from None
     return fields
 
 
-def _is_task(option: str, value: Any) -> bool:
+def _is_follow_up_task(option: str, value: Any) -> bool:
     return option in SUCCESSORS and hasattr(value, "job")
 
 
@@ -125,15 +127,17 @@ def _decode_and_validate(decode: Callable[[bytes], Any], text: bytes) -> Any:
     try:
         request = decode(text)
     except msgspec.ValidationError as error:
-        place = _PLACE.search(str(error))
-        message = _PLACE.sub("", str(error))
-        raise ValueError(f"{place[1]}: {message}" if place and place[1] else message) from None
-    if broken := request.RULES.broken(request):
-        raise ValueError(": ".join(filter(None, (broken[0].strip("/"), broken[1]))))
-    for place_of, label in _labels(request):
+        path_match = _ERROR_PATH.search(str(error))
+        message = _ERROR_PATH.sub("", str(error))
+        raise ValueError(
+            f"{path_match[1]}: {message}" if path_match and path_match[1] else message
+        ) from None
+    if violation := request.RULES.broken(request):
+        raise ValueError(": ".join(filter(None, (violation[0].strip("/"), violation[1]))))
+    for field, label in _labels(request):
         if not is_label(label):
             raise ValueError(
-                f"{place_of} {label!r}: use only printable characters, without leading or "
+                f"{field} {label!r}: use only printable characters, without leading or "
                 "trailing spaces"
             )
     retry = request.retry
@@ -171,8 +175,8 @@ def _labels(request: Any) -> Iterator[tuple[str, str]]:
 def check_schedule(schedule_id: str, spec: ScheduleSpec) -> None:
     """Validates a declared schedule. Raises TaskDefinitionError."""
     try:
-        followed = {k: v for k, v in spec.options.items() if not _is_task(k, v)}
-        check_definition(schedule_id, {"name": spec.name, **schedule_fields(followed)})
+        plain_options = {k: v for k, v in spec.options.items() if not _is_follow_up_task(k, v)}
+        check_definition(schedule_id, {"name": spec.name, **schedule_fields(plain_options)})
     except (PayloadInvalid, ValueError) as error:
         raise TaskDefinitionError(f"schedule {schedule_id} cannot be declared: {error}") from None
 
@@ -200,8 +204,8 @@ def check_timing(schedule_id: str, fields: Mapping[str, Any]) -> None:
         zone(fields["timezone"])
     triggers = [fields, *(each for name in SCHEDULE_LINES for each in fields.get(name) or ())]
     for trigger in triggers:
-        if isinstance(line := trigger.get("schedule"), str):
-            parse(line, schedule_id)
+        if isinstance(expression := trigger.get("schedule"), str):
+            parse(expression, schedule_id)
     windows = fields.get("windows")
     for window in windows if isinstance(windows, list) else ():
         for text in (window.get("from"), window.get("to")):

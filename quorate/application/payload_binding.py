@@ -88,34 +88,34 @@ def bind(takes: Parameters, hints: Hints, owner: str) -> Binding:
     by_name = _bind_fields(takes, hints, owner)
     if is_ended_job(hints.get(names[0])):
         return Binding(_names_only(by_name, names), by_name, takes_object=True)
-    alone, takes_object = _bind_one(takes[0], hints, owner)
+    as_single, takes_object = _bind_one(takes[0], hints, owner)
     if len(takes) == 1:
-        read = _one_first(alone, by_name, names[0], takes_object)
+        read = _prefer_single_argument(as_single, by_name, names[0], takes_object)
         read_all = payloads.decoder_of_many(hints.get(names[0], Any), owner)
         read_one = payloads.plain_decoder_for(hints.get(names[0], Any), owner)
-        return Binding(read, alone, takes_object, read_all, read_one)
-    rest = [each.name for each in takes[1:] if each.default is each.empty]
-    if rest:
+        return Binding(read, as_single, takes_object, read_all, read_one)
+    required_after_first = [each.name for each in takes[1:] if each.default is each.empty]
+    if required_after_first:
         read = _names_only(by_name, names)
     else:
-        read = _names_first(alone, by_name, names, takes_object)
+        read = _prefer_named_arguments(as_single, by_name, names, takes_object)
     return Binding(read, by_name, takes_object)
 
 
-def _one_first(alone: Bind, by_name: Bind, name: str, takes_object: bool) -> Bind:
+def _prefer_single_argument(as_single: Bind, by_name: Bind, name: str, takes_object: bool) -> Bind:
     """Returns the payload decoder for a function with one parameter. It prefers to read the payload
     as that argument, and also accepts an object of named arguments."""
 
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
-            return alone(raw)
+            return as_single(raw)
         if raw[:MARK_BYTES] == NAMED:
-            return _named(by_name, raw, (name,))
+            return _decode_named(by_name, raw, (name,))
         if not takes_object:
             fields = _fields_of(raw)
-            return by_name(raw) if name in fields or fields.keys() <= {"job"} else alone(raw)
+            return by_name(raw) if name in fields or fields.keys() <= {"job"} else as_single(raw)
         try:
-            return alone(raw)
+            return as_single(raw)
         except PayloadInvalid as error:
             with suppress(PayloadInvalid):
                 return by_name(raw)
@@ -124,23 +124,25 @@ def _one_first(alone: Bind, by_name: Bind, name: str, takes_object: bool) -> Bin
     return read
 
 
-def _names_first(alone: Bind, by_name: Bind, names: Sequence[str], takes_object: bool) -> Bind:
+def _prefer_named_arguments(
+    as_single: Bind, by_name: Bind, names: Sequence[str], takes_object: bool
+) -> Bind:
     """Returns the decoder for a function whose parameters after the first all have defaults."""
 
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:MARK_BYTES] == NAMED:
-            return _named(by_name, raw, names)
+            return _decode_named(by_name, raw, names)
         if raw in (b"", ABSENT):
             return by_name(raw)
         if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
-            return alone(raw)
+            return as_single(raw)
         try:
             return by_name(raw)
         except PayloadInvalid:
             fields = _fields_of(raw).keys()
             if not takes_object or names[0] in fields or (fields and fields <= set(names)):
                 raise  # The object holds named arguments.
-        return alone(raw)
+        return as_single(raw)
 
     return read
 
@@ -150,7 +152,7 @@ def _names_only(by_name: Bind, names: Sequence[str]) -> Bind:
 
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:MARK_BYTES] == NAMED:
-            return _named(by_name, raw, names)
+            return _decode_named(by_name, raw, names)
         # The object is one argument, whatever its fields are called.
         if raw[:MARK_BYTES] == SINGLE_ARGUMENT:
             raise PayloadInvalid(
@@ -162,7 +164,7 @@ def _names_only(by_name: Bind, names: Sequence[str]) -> Bind:
     return read
 
 
-def _named(by_name: Bind, raw: bytes, names: Sequence[str]) -> dict[str, Any]:
+def _decode_named(by_name: Bind, raw: bytes, names: Sequence[str]) -> dict[str, Any]:
     """Decodes named arguments that the submitter has validated. An unknown name must come from
     another release, so the job is deferred until that release's workers have started."""
     try:
@@ -186,7 +188,7 @@ def _times_deferred(context: Context) -> int:
     return max(times - first, 0) + 1
 
 
-def _defer(lack: str, error: PayloadInvalid) -> None:
+def _defer(missing: str, error: PayloadInvalid) -> None:
     """Raises RetryLater, unless the job has been deferred often enough or no job is running."""
     get_context = CURRENT.get(None)
     if get_context is None:
@@ -195,44 +197,46 @@ def _defer(lack: str, error: PayloadInvalid) -> None:
     if times <= DEFERRALS_MAX:
         raise RetryLater(
             min(2**times, DEFER_SECONDS_MAX),
-            f"the task's function on this worker has {lack}, so the worker may run an "
+            f"the task's function on this worker has {missing}, so the worker may run an "
             "older release. The job waits for another worker",
         ) from error
 
 
-def _bind_fields(takes: Parameters, hints: Hints, owner: str) -> Bind:
+def _bind_fields(parameters: Parameters, hints: Hints, owner: str) -> Bind:
     fields: list[Any] = []
     # parameters that msgspec cannot decode as fields of a struct
-    apart: dict[str, payloads.Decoder] = {}
-    for parameter in takes:
+    custom_decoders: dict[str, payloads.Decoder] = {}
+    for parameter in parameters:
         kind = hints.get(parameter.name, Any)
         if not payloads.is_natively_decodable(kind):
-            apart[parameter.name] = payloads.decoder_for(kind, owner)
+            custom_decoders[parameter.name] = payloads.decoder_for(kind, owner)
             kind = msgspec.Raw
         if parameter.default is parameter.empty:
             fields.append((parameter.name, kind))
         else:  # If the payload lacks the field, the function's default applies.
             kind = kind if kind is Any else kind | msgspec.UnsetType
             fields.append((parameter.name, kind, msgspec.UNSET))
-    shape = msgspec.defstruct("Payload", fields, kw_only=True, forbid_unknown_fields=True)
-    decode = payloads.decoder_for(shape, owner)
-    has_defaults = any(parameter.default is not parameter.empty for parameter in takes)
-    takes_job = any(parameter.name == "job" for parameter in takes)
+    payload_struct = msgspec.defstruct("Payload", fields, kw_only=True, forbid_unknown_fields=True)
+    decode = payloads.decoder_for(payload_struct, owner)
+    has_defaults = any(parameter.default is not parameter.empty for parameter in parameters)
+    takes_job = any(parameter.name == "job" for parameter in parameters)
 
     def bind_fields(raw: bytes) -> dict[str, Any]:
         try:
             values = decode(b"{}" if raw in (b"", ABSENT) else raw)
         except PayloadInvalid:
-            if takes_job or not (rest := _without_ended_job(raw)):
+            if takes_job or not (stripped := _without_ended_job(raw)):
                 raise
-            values = decode(rest)
-        found = msgspec.structs.asdict(values)
+            values = decode(stripped)
+        arguments = msgspec.structs.asdict(values)
         if has_defaults:
-            found = {name: value for name, value in found.items() if value is not msgspec.UNSET}
-        for name, decode_apart in apart.items():
-            if name in found:
-                found[name] = decode_apart(bytes(found[name]))
-        return found
+            arguments = {
+                name: value for name, value in arguments.items() if value is not msgspec.UNSET
+            }
+        for name, decode_field in custom_decoders.items():
+            if name in arguments:
+                arguments[name] = decode_field(bytes(arguments[name]))
+        return arguments
 
     return bind_fields
 
@@ -260,7 +264,7 @@ def _read_nothing(raw: bytes) -> dict[str, Any]:
     """Decodes the payload for a function without parameters. A single value may be meant for a
     newer release that has a parameter, so it defers the job."""
     if raw[:MARK_BYTES] == NAMED:
-        return _named(_bind_nothing, raw, ())
+        return _decode_named(_bind_nothing, raw, ())
     try:
         return _bind_nothing(raw)
     except PayloadInvalid as error:
@@ -283,10 +287,10 @@ def _bind_one(parameter: inspect.Parameter, hints: Hints, owner: str) -> tuple[B
     name = parameter.name
     has_default = parameter.default is not parameter.empty
     # If the parameter has no annotation, or one without None, null selects the default.
-    left_out = (b"", ABSENT) if name in hints and _takes_null(decode) else (b"", ABSENT, NULL)
+    omitted_forms = (b"", ABSENT) if name in hints and _takes_null(decode) else (b"", ABSENT, NULL)
 
     def bind_one(raw: bytes) -> dict[str, Any]:
-        if has_default and raw in left_out:
+        if has_default and raw in omitted_forms:
             return {}
         return {name: decode(raw or b"null")}
 

@@ -33,7 +33,7 @@ def kind_of(
             "or use a plain `def`"
         )
     if asked in ELSEWHERE:
-        _check_place(function.__name__, asked, runs_in or {})
+        _check_runs_in(function.__name__, asked, runs_in or {})
     elif runs_in is not None:
         raise TaskDefinitionError(f"runs_in applies only to the kinds {', '.join(ELSEWHERE)}")
     elif asked not in (None, "async", "thread", "process"):
@@ -43,14 +43,14 @@ def kind_of(
     return asked or ("async" if is_async else "thread")
 
 
-def _check_place(name: str, kind: str, runs_in: Mapping[str, Any]) -> None:
+def _check_runs_in(name: str, kind: str, runs_in: Mapping[str, Any]) -> None:
     """Validates `runs_in` against the payload of the engine's built-in task."""
     import msgspec
 
-    if ours := [each for each in OURS if each in runs_in]:
+    if reserved_fields := [each for each in OURS if each in runs_in]:
         raise TaskDefinitionError(
-            f"task {name}: runs_in cannot have {ours[0]}, because Quorate sets it to run the "
-            "function"
+            f"task {name}: runs_in cannot have {reserved_fields[0]}, because Quorate sets it to "
+            "run the function"
         )
     try:
         msgspec.convert({"command": ["python"], **runs_in}, extend.hook(f"{kind}.payload"))

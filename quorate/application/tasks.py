@@ -59,44 +59,44 @@ R = TypeVar("R")
 INTERRUPTIONS = frozenset({"timeout", "crash", "shutdown"})
 
 
-class _Call(Coroutine[Any, Any, T]):
+class _MustAwaitCoroutine(Coroutine[Any, Any, T]):
     """A coroutine that logs an error, with the file and line that created it, if it is never
     awaited."""
 
-    __slots__ = ("_file", "_inner", "_is_begun", "_line", "_what")
+    __slots__ = ("_description", "_file", "_inner", "_is_started", "_line")
 
-    def __init__(self, inner: Coroutine[Any, Any, T], what: str) -> None:
+    def __init__(self, inner: Coroutine[Any, Any, T], description: str) -> None:
         self._inner = inner
-        self._what = what
-        self._is_begun = False
-        place = sys._getframe(2)
-        self._file, self._line = place.f_code.co_filename, place.f_lineno
+        self._description = description
+        self._is_started = False
+        caller_frame = sys._getframe(2)
+        self._file, self._line = caller_frame.f_code.co_filename, caller_frame.f_lineno
 
     def __await__(self) -> Generator[Any, Any, T]:
-        self._is_begun = True
+        self._is_started = True
         return self._inner.__await__()
 
     def send(self, value: Any) -> Any:
-        self._is_begun = True
+        self._is_started = True
         return self._inner.send(value)
 
     def throw(
         self, kind: Any, value: Any = None, trace: TracebackType | None = None
     ) -> Any:  # the signature of `Coroutine.throw`
-        self._is_begun = True
+        self._is_started = True
         return self._inner.throw(kind if value is None else value)
 
     def close(self) -> None:
         """Closes the coroutine. That is deliberate, so no error is logged."""
-        self._is_begun = True
+        self._is_started = True
         self._inner.close()
 
     def __del__(self) -> None:
-        if not self._is_begun and not sys.is_finalizing():
+        if not self._is_started and not sys.is_finalizing():
             logger.error(
                 "%s did nothing: it was never awaited (%s, line %d). Write `await` before it, or "
                 "submit_sync where there is no event loop",
-                self._what,
+                self._description,
                 self._file,
                 self._line,
             )
@@ -109,7 +109,7 @@ def must_be_awaited(
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
-        return _Call(function(*args, **kwargs), f"{function.__name__}() of {args[0]}")
+        return _MustAwaitCoroutine(function(*args, **kwargs), f"{function.__name__}() of {args[0]}")
 
     return call
 
@@ -178,11 +178,11 @@ class Task(Undoable, Generic[R]):
     def with_options(self, **options: Unpack[SubmitOptions]) -> Self:
         """Returns a copy of the task with other job options: `f.with_options(delay=60).submit(a,
         b)`."""
-        changed = copy(self)
-        changed.outbox = options.pop("outbox", self.outbox)
-        changed.cache = cache_seconds(options.pop("cache", self.cache))
-        changed.options = {**self.options, **options}
-        return changed
+        task_copy = copy(self)
+        task_copy.outbox = options.pop("outbox", self.outbox)
+        task_copy.cache = cache_seconds(options.pop("cache", self.cache))
+        task_copy.options = {**self.options, **options}
+        return task_copy
 
     @property
     def _title(self) -> str:
@@ -228,8 +228,10 @@ class Task(Undoable, Generic[R]):
         if self.cache:
             merged.setdefault("cache", self.cache)
         has_computed = is_computed(merged)
-        plain = {k: v for k, v in merged.items() if k not in COMPUTED} if has_computed else merged
-        request = job_request(self.name, payload, plain)
+        fixed_options = (
+            {k: v for k, v in merged.items() if k not in COMPUTED} if has_computed else merged
+        )
+        request = job_request(self.name, payload, fixed_options)
         raw = ABSENT if request.payload is UNSET else mark_explicit_null(bytes(request.payload))
         try:
             arguments = check(raw)
@@ -242,8 +244,13 @@ class Task(Undoable, Generic[R]):
         if raw[:1] == b"{":
             request.payload = msgspec.Raw(self.signature().marked(raw))
         if has_computed:
-            known = computed({k: merged[k] for k in COMPUTED if k in merged}, arguments, self.name)
-            request.keys, request.costs = known.get("keys") or None, known.get("costs") or None
+            computed_options = computed(
+                {k: merged[k] for k in COMPUTED if k in merged}, arguments, self.name
+            )
+            request.keys, request.costs = (
+                computed_options.get("keys") or None,
+                computed_options.get("costs") or None,
+            )
         return request
 
     def _request_from_arguments(
@@ -289,9 +296,9 @@ class Task(Undoable, Generic[R]):
     def _take_outbox(self, options: dict[str, Any], names: Sequence[str] = ()) -> Any:
         """Pops the `outbox` option, unless the function has a parameter with that name. Returns
         None in tests that keep jobs in memory."""
-        given = options.pop("outbox", None) if "outbox" not in names else None
-        found = self.outbox if given is None else given
-        return found if self.app.client.has_outbox else None
+        explicit_outbox = options.pop("outbox", None) if "outbox" not in names else None
+        outbox = self.outbox if explicit_outbox is None else explicit_outbox
+        return outbox if self.app.client.has_outbox else None
 
     async def _submit_request(self, request: JobRequest, outbox: Any) -> Handle[R]:
         if outbox is not None:
@@ -302,14 +309,14 @@ class Task(Undoable, Generic[R]):
     def submit_sync(self, *args: Any, **kwargs: Any) -> SyncHandle[R]:
         """Submits like `submit`, for code without an event loop."""
         outbox = self._take_outbox(kwargs, self.signature().names)
-        return self._submitted_sync(self._request_from_arguments(args, kwargs), outbox)
+        return self._submit_request_sync(self._request_from_arguments(args, kwargs), outbox)
 
     def submit_whole_sync(self, payload: Any, options: dict[str, Any]) -> SyncHandle[R]:
         """Submits like `submit_whole`, for code without an event loop."""
         outbox = self._take_outbox(options)
-        return self._submitted_sync(self.request(payload, options), outbox)
+        return self._submit_request_sync(self.request(payload, options), outbox)
 
-    def _submitted_sync(self, request: JobRequest, outbox: Any) -> SyncHandle[R]:
+    def _submit_request_sync(self, request: JobRequest, outbox: Any) -> SyncHandle[R]:
         if outbox is not None:
             return submit_to_outbox_sync((request,), outbox)[0]
         client, thread = self.app.sync_parts()
@@ -322,45 +329,45 @@ class Task(Undoable, Generic[R]):
     ) -> list[Handle[R]]:
         """Submits one job for each item, as `submit(item)` would, in one round trip. Returns the
         handles in order."""
-        requests, outbox = self._many(payload_list, options)
+        requests, outbox = self._requests_and_outbox(payload_list, options)
         if outbox is not None:
             return await submit_to_outbox(requests, outbox)
-        return await self._submitted_many(self.app.client, requests)
+        return await self._submit_requests(self.app.client, requests)
 
     def submit_many_sync(
         self, payload_list: Iterable[Any], **options: Unpack[SubmitOptions]
     ) -> list[SyncHandle[R]]:
         """Submits like `submit_many`, for code without an event loop."""
-        requests, outbox = self._many(payload_list, options)
+        requests, outbox = self._requests_and_outbox(payload_list, options)
         if outbox is not None:
             return submit_to_outbox_sync(requests, outbox)
         client, thread = self.app.sync_parts()
-        handles = thread.call(self._submitted_many(client, requests))
+        handles = thread.call(self._submit_requests(client, requests))
         return [SyncHandle(handle, thread) for handle in handles]
 
-    def _many(
+    def _requests_and_outbox(
         self, payload_list: Iterable[Any], options: SubmitOptions
     ) -> tuple[Sequence[JobRequest], Any]:
-        task, given = self.with_options(**options), [*payload_list]
-        requests = task._homogeneous(given) or [
-            task._request_from_arguments((payload,), {}) for payload in given
+        task, items = self.with_options(**options), [*payload_list]
+        requests = task._homogeneous_batch(items) or [
+            task._request_from_arguments((payload,), {}) for payload in items
         ]
         return requests, task._take_outbox({})
 
-    def _homogeneous(self, given: Sequence[Any]) -> Sequence[JobRequest]:
+    def _homogeneous_batch(self, items: Sequence[Any]) -> Sequence[JobRequest]:
         """Builds all requests at once (the fast path). Returns () if each must be built
         separately."""
         signature = self.signature()
         if signature.read_all is None or self.cache or is_computed(self.options):
             return ()
-        texts = payloads.encode_homogeneous(given, signature.read_all)
+        texts = payloads.encode_homogeneous(items, signature.read_all)
         if texts is None:
             return ()
         if any_has(texts, b"{"):
             texts = [signature.marked(text) for text in texts]
         return HomogeneousBatch(job_request(self.name, UNSET, self.options), texts)
 
-    async def _submitted_many(
+    async def _submit_requests(
         self, client: Client, requests: Sequence[JobRequest]
     ) -> list[Handle[R]]:
         return reading_by(self._result_converter(), await client.submit_many(requests))

@@ -74,21 +74,21 @@ def watched(task: Task[Any], function: Callable[..., Any]) -> Callable[..., Any]
 
         @wraps(function)
         async def run_async(**arguments: Any) -> Any:
-            with _running(task):
+            with _watch_attempt(task):
                 return await function(**arguments)
 
         return run_async
 
     @wraps(function)
     def run(**arguments: Any) -> Any:
-        with _running(task):
+        with _watch_attempt(task):
             return function(**arguments)
 
     return run
 
 
 @contextmanager
-def _running(task: Task[Any]) -> Iterator[None]:
+def _watch_attempt(task: Task[Any]) -> Iterator[None]:
     context = current()
     try:
         with enter_all_watchers(lambda watcher: watcher.running(context, task)):
@@ -108,11 +108,11 @@ def outcome_of(context: Context, error: BaseException | None, task: Task[Any]) -
     if isinstance(error, RetryLater):
         return "postponed"
     is_final = isinstance(error, (NonRetryable, *task.non_retryable))
-    is_late = context.stop_reason == "timeout" and "timeout" not in task.repeats
-    return _failure(context, is_final=is_final or is_late)
+    is_final_timeout = context.stop_reason == "timeout" and "timeout" not in task.repeats
+    return _failure_outcome(context, is_final=is_final or is_final_timeout)
 
 
-def _failure(context: Context, *, is_final: bool) -> Outcome:
+def _failure_outcome(context: Context, *, is_final: bool) -> Outcome:
     return "failed" if is_final or context.failures >= context.max_retries else "retried"
 
 
@@ -123,7 +123,7 @@ def notify_failed(
     causes = (error, error.__cause__ if error is not None else None)
     if any(getattr(each, SEEN, False) for each in causes):
         return
-    outcome = _failure(context, is_final=is_final)
+    outcome = _failure_outcome(context, is_final=is_final)
     for watcher in WATCHERS:
         with harmless():
             watcher.failed(context, error_type, message, outcome)

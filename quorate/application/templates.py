@@ -68,19 +68,19 @@ class DeclaredTemplate:
         is_flow = isinstance(self.made, Flow)
         tasks = _root_tasks(self.made) if isinstance(self.made, Flow) else [self.made]
         try:
-            found: dict[str, Parameter] = {}
+            parameters: dict[str, Parameter] = {}
             for task in tasks:
-                found |= _parameters(task, self.parameters)
-            if unknown := [name for name in self.parameters if name not in found]:
+                parameters |= _parameters(task, self.parameters)
+            if unknown := [name for name in self.parameters if name not in parameters]:
                 raise ValueError(f"none of the template's functions has a parameter {unknown[0]}")
-            full_content = TemplateContent(_first_line(self.made), found)
+            full_content = TemplateContent(_first_paragraph(self.made), parameters)
             kind = "workflow" if is_flow else "job"
             if not is_flow and TRIGGERS & self.options.keys():
                 kind = "schedule"
             text = secret_reference.resolved(payloads.encode(self._definition(kind)))
             setattr(full_content, kind, msgspec.json.decode(text))
-            if broken := full_content.RULES.broken(full_content):
-                raise ValueError(": ".join(filter(None, broken)))
+            if violation := full_content.RULES.broken(full_content):
+                raise ValueError(": ".join(filter(None, violation)))
             return content_of(full_content)
         except (PayloadInvalid, TypeError, ValueError) as error:
             raise TaskDefinitionError(f"template {self.name} cannot be declared: {error}") from None
@@ -122,7 +122,7 @@ def _placeholders(task: Task[Any]) -> dict[str, Any]:
 
 def _root_tasks(flow: Flow) -> list[Task[Any]]:
     """Returns the tasks of the workflow's root steps."""
-    found: list[Task[Any]] = []
+    tasks: list[Task[Any]] = []
     for step in flow.steps.values():
         if isinstance(step, Pause) and callable(step.fields["wait_for"].get("event")):
             raise TaskDefinitionError(
@@ -130,10 +130,10 @@ def _root_tasks(flow: Flow) -> list[Task[Any]]:
                 "whose name depends on the run's input"
             )
         if isinstance(step, Whole) and not step.fields["after"]:
-            found += _root_tasks(step.inner)
+            tasks += _root_tasks(step.inner)
         elif isinstance(step, Step) and not step.fields["after"] and step.fields["each"] is None:
-            found.append(step.task)
-    return found
+            tasks.append(step.task)
+    return tasks
 
 
 def _in_stable_order(value: Any) -> Any:
@@ -148,20 +148,23 @@ def _in_stable_order(value: Any) -> Any:
 def _parameters(task: Task[Any], declared: Mapping[str, Mapping[str, Any]]) -> dict[str, Parameter]:
     """Derives the template's parameters from the function. Raises ValueError."""
     hints = typing.get_type_hints(task.function, include_extras=True)
-    known = header_of(task.function).parameters
-    found = {}
+    function_parameters = header_of(task.function).parameters
+    parameters = {}
     for name in task.signature().names:
         fields = {**_fields_of(hints.get(name, Any)), **declared.get(name, {})}
-        if "default" not in fields and known[name].default is not inspect.Parameter.empty:
-            fields["default"] = _default(name, known[name].default)
+        if (
+            "default" not in fields
+            and function_parameters[name].default is not inspect.Parameter.empty
+        ):
+            fields["default"] = _encoded_default(name, function_parameters[name].default)
         try:
-            found[name] = msgspec.convert(fields, Parameter)
+            parameters[name] = msgspec.convert(fields, Parameter)
         except msgspec.ValidationError as error:
             raise ValueError(f"the template parameter {name} is invalid: {error}") from None
-    return found
+    return parameters
 
 
-def _default(name: str, value: Any) -> Any:
+def _encoded_default(name: str, value: Any) -> Any:
     if isinstance(value, date) and value.isoformat()[:10] == datetime.now().date().isoformat():
         raise ValueError(
             f"the default of the template parameter {name} is today's date, so each day would "
@@ -175,47 +178,52 @@ def _default(name: str, value: Any) -> Any:
 def _fields_of(hint: Any) -> dict[str, Any]:
     """Returns the type and bounds of an annotation, as far as a template can express them."""
     try:
-        kind: Any = msgspec.inspect.type_info(hint)
+        type_info: Any = msgspec.inspect.type_info(hint)
     except (TypeError, NotImplementedError):  # a type of pydantic or a similar library
         return {"type": "any"}
     fields: dict[str, Any] = {}
     while True:
-        if isinstance(kind, msgspec.inspect.Metadata):
-            text = (kind.extra_json_schema or {}).get("description")
+        if isinstance(type_info, msgspec.inspect.Metadata):
+            text = (type_info.extra_json_schema or {}).get("description")
             fields |= {"description": text} if text else {}
-            kind = kind.type
-        elif isinstance(kind, msgspec.inspect.UnionType) and len(rest := _given(kind)) == 1:
-            kind = rest[0]
+            type_info = type_info.type
+        elif (
+            isinstance(type_info, msgspec.inspect.UnionType)
+            and len(members := _non_none_types(type_info)) == 1
+        ):
+            type_info = members[0]
         else:
-            return {**fields, **_described(kind)}
+            return {**fields, **_type_and_bounds(type_info)}
 
 
-def _given(kind: Any) -> list[Any]:
-    return [each for each in kind.types if not isinstance(each, msgspec.inspect.NoneType)]
+def _non_none_types(union: Any) -> list[Any]:
+    return [each for each in union.types if not isinstance(each, msgspec.inspect.NoneType)]
 
 
-def _described(kind: Any) -> dict[str, Any]:
-    name = type(kind).__name__
+def _type_and_bounds(type_info: Any) -> dict[str, Any]:
+    name = type(type_info).__name__
     if name in ("LiteralType", "EnumType"):
-        choices = [*kind.values] if name == "LiteralType" else [each.value for each in kind.cls]
+        choices = (
+            [*type_info.values] if name == "LiteralType" else [each.value for each in type_info.cls]
+        )
         types = {type(each) for each in choices}
-        return {"type": _PLAIN.get(types.pop(), "any") if len(types) == 1 else "any",
+        return {"type": _SCALAR_TYPES.get(types.pop(), "any") if len(types) == 1 else "any",
                 "choices": choices}  # fmt: skip
     fields: dict[str, Any] = {"type": _TYPES.get(name, "any")}
     step = 1 if name == "IntType" else 0
     for low, high in (("ge", "le"), ("gt", "lt")):
-        is_open = low == "gt"
-        if (least := getattr(kind, low, None)) is not None:
-            fields["minimum"] = least + step * is_open
-        if (most := getattr(kind, high, None)) is not None:
-            fields["maximum"] = most - step * is_open
+        is_exclusive = low == "gt"
+        if (minimum := getattr(type_info, low, None)) is not None:
+            fields["minimum"] = minimum + step * is_exclusive
+        if (maximum := getattr(type_info, high, None)) is not None:
+            fields["maximum"] = maximum - step * is_exclusive
     for bound in ("min_length", "max_length"):
-        if fields["type"] in ("string", "list") and getattr(kind, bound, None) is not None:
-            fields[bound] = getattr(kind, bound)
+        if fields["type"] in ("string", "list") and getattr(type_info, bound, None) is not None:
+            fields[bound] = getattr(type_info, bound)
     return fields
 
 
-_PLAIN: dict[type, str] = {str: "string", int: "integer", bool: "boolean"}
+_SCALAR_TYPES: dict[type, str] = {str: "string", int: "integer", bool: "boolean"}
 _TYPES = {
     "StrType": "string", "IntType": "integer", "FloatType": "number", "BoolType": "boolean",
     "DateType": "date", "DateTimeType": "time", "UUIDType": "string", "DecimalType": "string",
@@ -233,29 +241,31 @@ def declare(
 ) -> Callable[[Any], Any]:
     """Returns the decorator of `app.template`."""
 
-    def take(given: Any) -> Any:
-        if not isinstance(given, Flow) and given not in app.tasks.values():
+    def decorator(target: Any) -> Any:
+        if not isinstance(target, Flow) and target not in app.tasks.values():
             raise TaskDefinitionError(
                 "the decorators are in the wrong order, or the function is not a task: put "
                 "@app.template above @app.task, or call it with a workflow"
             )
-        if isinstance(given, Flow) and options:
+        if isinstance(target, Flow) and options:
             raise TaskDefinitionError(
                 "a template of a workflow takes no job options: set them on its steps"
             )
-        known = name or given.name
-        if known in app.templates:
+        template_name = name or target.name
+        if template_name in app.templates:
             raise TaskDefinitionError(
-                f"two templates have the name {known!r}; give one of them another name"
+                f"two templates have the name {template_name!r}; give one of them another name"
             )
         app.queues |= {str(options["queue"])} if "queue" in options else set()
-        app.templates[known] = DeclaredTemplate(known, given, parameters or {}, options)
-        return given
+        app.templates[template_name] = DeclaredTemplate(
+            template_name, target, parameters or {}, options
+        )
+        return target
 
-    return take
+    return decorator
 
 
-def _first_line(given: Any) -> str:
+def _first_paragraph(target: Any) -> str:
     """Returns the first paragraph of the function's docstring."""
-    function = getattr(given, "function", None)
+    function = getattr(target, "function", None)
     return (inspect.getdoc(function) or "").partition("\n\n")[0].replace("\n", " ")[:2_000]

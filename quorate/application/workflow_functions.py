@@ -202,8 +202,8 @@ class Flow:
                 f"{function.__name__} is a step of {self.name}, and a step always runs. To reuse "
                 "results, let the step submit a task that has cache=."
             )
-        named = {"name": f"{self.name}.{function.__name__}", **options}
-        task: Task[Any] = self._app.task(**named)(function)
+        task_options = {"name": f"{self.name}.{function.__name__}", **options}
+        task: Task[Any] = self._app.task(**task_options)(function)
         return task
 
     def task(
@@ -230,16 +230,18 @@ class Flow:
             **options: The options of `app.task`.
         """
 
-        own = {name: options.pop(name) for name in ("keys", "costs", "locks") if name in options}
+        step_options = {
+            name: options.pop(name) for name in ("keys", "costs", "locks") if name in options
+        }
 
-        def make(function: Callable[..., Any]) -> Step:
+        def decorator(function: Callable[..., Any]) -> Step:
             task = self.declare(function, options)
             return self.add(
                 task, function.__name__, after=after, join=join, each=each,
-                max_parallel=max_parallel, **own,
+                max_parallel=max_parallel, **step_options,
             )  # fmt: skip
 
-        return make
+        return decorator
 
     def add(
         self,
@@ -260,11 +262,11 @@ class Flow:
         step_id = step_id or task.name
         locks = list(locks)
         check_task(step_id, {"keys": keys or {}, "costs": costs or {}, "locks": locks})
-        joined = self._joined(step_id, after, join)
-        if not joined["after"] and each is None and payload is UNSET:
-            joined["after"] = self._asked_for(task)
+        dependency_fields = self._dependency_fields(step_id, after, join)
+        if not dependency_fields["after"] and each is None and payload is UNSET:
+            dependency_fields["after"] = self._default_dependencies(task)
         fields: dict[str, Any] = {
-            **joined,
+            **dependency_fields,
             "each": each.id if isinstance(each, Step) else None if each is None else list(each),
             "max_parallel": max_parallel,
             "keys": keys,
@@ -282,7 +284,7 @@ class Flow:
         step_id = step_id or inner.name
         if inner is self:
             raise TaskDefinitionError(f"the workflow {self.name} cannot be a step of itself")
-        sub_workflow = Whole(self, step_id, self._joined(step_id, after, join), inner)
+        sub_workflow = Whole(self, step_id, self._dependency_fields(step_id, after, join), inner)
         self.steps[step_id] = sub_workflow
         return sub_workflow
 
@@ -324,15 +326,17 @@ class Flow:
             raise TaskDefinitionError(
                 f"step {step_id} must wait for exactly one thing: pass a duration, until= or event="
             )
-        pause = Pause(self, step_id, {**self._joined(step_id, after, join), "wait_for": wait_for})
+        pause = Pause(
+            self, step_id, {**self._dependency_fields(step_id, after, join), "wait_for": wait_for}
+        )
         self.steps[step_id] = pause
         return pause
 
-    def _joined(self, step_id: str, after: After, join: Join) -> dict[str, Any]:
+    def _dependency_fields(self, step_id: str, after: After, join: Join) -> dict[str, Any]:
         if step_id in self.steps:
             raise TaskDefinitionError(f"two steps of {self.name} are named {step_id!r}")
-        several = [after] if isinstance(after, (FlowNode, Edge)) else list(after)
-        edges = [Edge(each.id) if isinstance(each, FlowNode) else each for each in several]
+        dependencies = [after] if isinstance(after, (FlowNode, Edge)) else list(after)
+        edges = [Edge(each.id) if isinstance(each, FlowNode) else each for each in dependencies]
         if join == "ended":
             edges = [replace(edge, on="ended") for edge in edges]
         unknown = [edge.step for edge in edges if edge.step not in self.steps]
@@ -343,7 +347,7 @@ class Flow:
             )
         return {"after": edges, "join": "all" if join == "ended" else join}
 
-    def _asked_for(self, task: Task[Any]) -> list[Edge]:
+    def _default_dependencies(self, task: Task[Any]) -> list[Edge]:
         """Returns the default dependencies: the earlier steps that parameters are named after."""
         parameters = header_of(task.function).parameters
         return [
@@ -356,20 +360,20 @@ class Flow:
         """Returns the steps in the form of the HTTP API. The root steps receive `payload`."""
         return self._definition(payload, payload)
 
-    def _definition(self, payload: Any, begun_with: Any) -> list[dict[str, Any]]:
-        """Returns the steps. `begun_with` is the input of the outermost run, even for a nested
+    def _definition(self, payload: Any, run_input: Any) -> list[dict[str, Any]]:
+        """Returns the steps. `run_input` is the input of the outermost run, even for a nested
         workflow."""
-        return [self._wire(step, payload, begun_with) for step in self.steps.values()]
+        return [self._step_definition(step, payload, run_input) for step in self.steps.values()]
 
-    def _wire(self, step: FlowNode, payload: Any, begun_with: Any) -> dict[str, Any]:
+    def _step_definition(self, step: FlowNode, payload: Any, run_input: Any) -> dict[str, Any]:
         if isinstance(step, Whole):
-            given = UNSET if step.fields["after"] else payload
-            inner = step.inner._definition(given, begun_with)
+            inner_payload = UNSET if step.fields["after"] else payload
+            inner = step.inner._definition(inner_payload, run_input)
             return {**step.fields, "id": step.id, "workflow": inner}
         if not isinstance(step, Step):
             wait_for = dict(step.fields["wait_for"])
             if callable(wait_for.get("event")):
-                wait_for["event"] = wait_for["event"](begun_with)
+                wait_for["event"] = wait_for["event"](run_input)
             return {**step.fields, "id": step.id, "wait_for": wait_for}
         options = require_fixed(step.task.options, step.task.name)
         request = job_request(step.task.name, UNSET, options).to_step()
@@ -379,8 +383,10 @@ class Flow:
             step.payload if step.payload is not UNSET else self._payload_for(step, payload)
         )
         if step_payload is not UNSET:
-            waits = step.fields["after"] or step.fields["each"] is not None
-            wire["payload"] = step_payload if waits else step.task.signature().given(step_payload)
+            has_dependencies = step.fields["after"] or step.fields["each"] is not None
+            wire["payload"] = (
+                step_payload if has_dependencies else step.task.signature().given(step_payload)
+            )
         if (undo := step.undo_request()) is not None:
             wire["undo"] = undo
         return wire
@@ -402,8 +408,8 @@ class Flow:
             if name in self.steps
         }
         if references:
-            is_alone = len(names) == 1 and not is_ended_job(hints.get(names[0]))
-            return references[names[0]] if is_alone else references
+            is_single_argument = len(names) == 1 and not is_ended_job(hints.get(names[0]))
+            return references[names[0]] if is_single_argument else references
         first, *others = step.fields["after"]
         if others or first.on != "success":
             return {} if signature.asks_for_nothing else UNSET
@@ -442,10 +448,10 @@ class Flow:
         require_no_outbox(outbox)
         if value is not UNSET and payload is not UNSET:
             raise TypeError(f"workflow {self.name} takes either one value or payload=, not both")
-        begins = payload if value is UNSET else First(value)
-        self._check_first(begins)
+        root_payload = payload if value is UNSET else First(value)
+        self._check_root_payload(root_payload)
         workflows = (client or self._app.client).workflows
-        steps = self._definition(begins, payload if value is UNSET else value)
+        steps = self._definition(root_payload, payload if value is UNSET else value)
         view = await workflows.submit(
             self.name,
             steps,
@@ -475,7 +481,7 @@ class Flow:
 
         def steps() -> list[dict[str, Any]]:
             try:
-                self._check_first(with_sample_time(payload))
+                self._check_root_payload(with_sample_time(payload))
             except PayloadInvalid as error:
                 message = f"schedule {schedule_id}: {error}; pass the arguments as payload="
                 raise PayloadInvalid(message) from None
@@ -483,12 +489,12 @@ class Flow:
 
         return replace(spec, steps=steps)
 
-    def _check_first(self, payload: Any) -> None:
+    def _check_root_payload(self, payload: Any) -> None:
         for step in self.steps.values():
             if step.fields["after"]:
                 continue
             if isinstance(step, Whole):
-                step.inner._check_first(payload)
+                step.inner._check_root_payload(payload)
             elif isinstance(step, Step) and step.payload is UNSET and step.fields["each"] is None:
                 step.task.request(self._payload_for(step, payload), {})
 
@@ -508,7 +514,7 @@ class Flow:
         """Submits like `submit`, for code without an event loop."""
         require_no_outbox(outbox)
         client, thread = self._app.sync_parts()
-        begun = self.submit(
+        submission = self.submit(
             value,
             payload=payload,
             key=key,
@@ -518,7 +524,7 @@ class Flow:
             timeout=timeout,
             client=client,
         )
-        return SyncRun(thread.call(begun), thread)
+        return SyncRun(thread.call(submission), thread)
 
 
 def _is_outcome(annotation: object) -> bool:

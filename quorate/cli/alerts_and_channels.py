@@ -33,30 +33,30 @@ def add(verbs: Commands) -> None:
     acknowledge.add_argument(
         "id", help="the alert incident's id, as `quorate alerts incidents` shows it"
     )
-    store = ask(verbs, "set", run_set, "create or replace an alert")
-    store.add_argument("name")
-    store.add_argument("watch", choices=WATCHED)
-    store.add_argument(
+    set_parser = ask(verbs, "set", run_set, "create or replace an alert")
+    set_parser.add_argument("name")
+    set_parser.add_argument("watch", choices=WATCHED)
+    set_parser.add_argument(
         "limit",
-        type=_limit,
+        type=_parse_threshold,
         help="the threshold at which the alert fires, e.g. 3, 0.05, 5%%, 10min, 3x",
     )
     for scope in ("queue", "task", "schedule", "checkin"):
         option(
-            store,
+            set_parser,
             f"--{scope}",
             scope="alert",
             help=f"watch only this {scope}; * watches each {scope} separately",
         )
     option(
-        store,
+        set_parser,
         "--notify",
         scope="alert",
         action="append",
         help="a channel to notify; may be repeated",
     )
     option(
-        store,
+        set_parser,
         "--window",
         scope="alert",
         type=seconds,
@@ -64,21 +64,21 @@ def add(verbs: Commands) -> None:
         "10min)",
     )
     option(
-        store,
+        set_parser,
         "--escalate-to",
         scope="alert",
         action="append",
         help="a channel to notify if nobody acknowledges the alert in time; may be repeated",
     )
     option(
-        store,
+        set_parser,
         "--escalate-after",
         scope="alert",
         type=seconds,
         help="how long the alert may stay unacknowledged before it escalates, e.g. 15min",
     )
     option(
-        store,
+        set_parser,
         "--for",
         scope="alert",
         type=seconds,
@@ -86,12 +86,12 @@ def add(verbs: Commands) -> None:
         help="fire only after the condition has lasted this long (default: 0)",
     )
     option(
-        store, "--quiet", scope="alert", type=seconds, default=300,
+        set_parser, "--quiet", scope="alert", type=seconds, default=300,
         help="resolve the alert's incident after the condition has been absent this long "
         "(default: 5min)",
     )  # fmt: skip
     option(
-        store,
+        set_parser,
         "--note",
         scope="alert",
         default="",
@@ -103,25 +103,25 @@ def add(verbs: Commands) -> None:
 def add_channels(verbs: Commands) -> None:
     """Adds the subcommands of `quorate channels`."""
     add_list(verbs, "channels", CHANNEL_COLUMNS, "list the channels; their addresses are not shown")
-    store = leaf(verbs, "set", run_set_channel, "create or replace a channel")
+    set_parser = leaf(verbs, "set", run_set_channel, "create or replace a channel")
     test = leaf(verbs, "test", run_test, "send a test notification")
     add_delete(verbs, "channels", "delete a channel that no alert uses")
-    for parser in (store, test):
+    for parser in (set_parser, test):
         parser.add_argument("name")
-    store.add_argument("kind", choices=get_args(Kind))
+    set_parser.add_argument("kind", choices=get_args(Kind))
     option(
-        store, "--url", scope="channel",
+        set_parser, "--url", scope="channel",
         help=("the URL to send notifications to, secret://NAME, or - to read it from standard "
         "input"),
     )  # fmt: skip
     option(
-        store, "--secret", scope="channel",
+        set_parser, "--secret", scope="channel",
         help=("the signing secret of a webhook, or the routing key of pagerduty; accepts "
         "secret://NAME and - like --url"),
     )  # fmt: skip
-    option(store, "--from", scope="channel", help="for email: the sender's address")
+    option(set_parser, "--from", scope="channel", help="for email: the sender's address")
     option(
-        store,
+        set_parser,
         "--to",
         scope="channel",
         action="append",
@@ -129,7 +129,7 @@ def add_channels(verbs: Commands) -> None:
     )
 
 
-def _limit(text: str) -> float:
+def _parse_threshold(text: str) -> float:
     """Parses a threshold: a number, a factor, a percentage or a duration."""
     try:
         if text.endswith("x"):
@@ -173,7 +173,7 @@ def run_set_channel(args: Namespace) -> int:
     """Runs `quorate channels set`."""
     if args.url == args.secret == "-":
         raise UsageError("only one of --url and --secret can be read from standard input")
-    url, secret = _read(args.url), _read(args.secret)
+    url, secret = _value_or_stdin(args.url), _value_or_stdin(args.secret)
     sender = getattr(args, "from")
     with_client(
         args,
@@ -186,7 +186,7 @@ def run_set_channel(args: Namespace) -> int:
     return 0
 
 
-def _read(text: str | None) -> str | None:
+def _value_or_stdin(text: str | None) -> str | None:
     return sys.stdin.readline().strip() if text == "-" else text
 
 

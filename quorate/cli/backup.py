@@ -19,24 +19,26 @@ BACKUP = "cluster.backup"
 def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     taking(ask(verbs, "take", run_take, "take a backup of the running cluster"))
-    check = leaf(verbs, "verify", run_verify, "check that a backup can be restored", ("--json",))
-    check.add_argument(
+    verify_parser = leaf(
+        verbs, "verify", run_verify, "check that a backup can be restored", ("--json",)
+    )
+    verify_parser.add_argument(
         "file", help="a backup file, or a folder to use its newest backup; a path or a URL"
     )
     text = (
         "folder or URL of the archived log, to check how far it reaches (default: the backup's "
         "folder)"
     )
-    option(check, "--log", scope="verify", help=text)
-    shown = leaf(
+    option(verify_parser, "--log", scope="verify", help=text)
+    list_parser = leaf(
         verbs, "list", run_list, "list the backups in a folder or object store", ("--json",)
     )
-    shown.add_argument(
+    list_parser.add_argument(
         "place", help="where the backups are: a folder, or an address such as s3://bucket/quorate"
     )
     text = "create the data folder for a node of a new cluster from a backup"
-    into = leaf(verbs, "restore", run_restore, text, ("--json",))
-    into.add_argument(
+    restore_parser = leaf(verbs, "restore", run_restore, text, ("--json",))
+    restore_parser.add_argument(
         "file", help="a backup file, or a folder to use its newest backup; a path or a URL"
     )
     for flag, text in (
@@ -49,8 +51,8 @@ def add(verbs: Commands) -> None:
             "issue only lock fencing tokens above this value, regardless of the clock",
         ),
     ):
-        option(into, flag, scope="restore", help=text)
-    into.epilog = (
+        option(restore_parser, flag, scope="restore", help=text)
+    restore_parser.epilog = (
         "After --, give the flags that the node will be started with: --data, --listen, "
         "--peers and so on. The node's environment variables and --config also apply."
     )
@@ -79,17 +81,17 @@ async def run_take(client: Client, args: argparse.Namespace) -> Shown:
     from ..clients.upload_file_to_url import is_address, without_credentials
 
     take = client.backups.put if is_address(args.to) else client.backups.save
-    level = getattr(args, "consistency", None)
-    manifest = await take(args.to, history=args.history, consistency=level)
-    live = f", {counted(manifest['jobs'], 'live job')}" if "jobs" in manifest else ""
-    at = f" at log index {manifest['index']}{live}{_history_gaps(manifest)}"
+    consistency = getattr(args, "consistency", None)
+    manifest = await take(args.to, history=args.history, consistency=consistency)
+    live_jobs_text = f", {counted(manifest['jobs'], 'live job')}" if "jobs" in manifest else ""
+    details = f" at log index {manifest['index']}{live_jobs_text}{_history_gaps(manifest)}"
     to = without_credentials(args.to)  # The URL may be signed, and this output may be logged.
-    return done(f"{to}: backup{at}", {"to": to, **manifest})
+    return done(f"{to}: backup{details}", {"to": to, **manifest})
 
 
 def _history_gaps(manifest: dict[str, Any]) -> str:
-    if stretches := manifest.get("history_lacks"):
-        entries = ", ".join(f"{first} to {last}" for first, last in stretches)
+    if gaps := manifest.get("history_lacks"):
+        entries = ", ".join(f"{first} to {last}" for first, last in gaps)
         return f"; its history lacks finished jobs of log entries {entries}"
     if manifest.get("history_complete") is False:
         return "; its history is incomplete"
@@ -98,8 +100,8 @@ def _history_gaps(manifest: dict[str, Any]) -> str:
 
 def run_verify(args: argparse.Namespace) -> int:
     """Runs `quorate backup verify`."""
-    more = [] if args.log is None else ["--log", args.log]
-    return offline(args, BACKUP, _show_verified, "verify", args.file, *more)
+    log_arguments = [] if args.log is None else ["--log", args.log]
+    return offline(args, BACKUP, _show_verified, "verify", args.file, *log_arguments)
 
 
 def run_list(args: argparse.Namespace) -> int:
@@ -109,12 +111,12 @@ def run_list(args: argparse.Namespace) -> int:
 
 def run_restore(args: argparse.Namespace) -> int:
     """Runs `quorate backup restore`."""
-    own = [args.file]
+    restore_arguments = [args.file]
     for name in ("log", "to_index", "to_time", "skip_ids", "fence_above"):
         value = getattr(args, name)
         if value is not None:
-            own += ["--" + name.replace("_", "-"), value]
-    return offline(args, BACKUP, _show_restored, "restore", *own, "--", *args.rest)
+            restore_arguments += ["--" + name.replace("_", "-"), value]
+    return offline(args, BACKUP, _show_restored, "restore", *restore_arguments, "--", *args.rest)
 
 
 def _show_verified(result: dict[str, Any]) -> None:

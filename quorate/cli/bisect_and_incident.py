@@ -49,8 +49,8 @@ def add_incident(verbs: Commands) -> None:
         "replay a recording with the installed release; exit code 1 if its problem occurs. "
         "Fixing the cluster does not change the result"
     )
-    again = leaf(verbs, "run", run_incident, text, ("--json",))
-    again.add_argument("file")
+    run_parser = leaf(verbs, "run", run_incident, text, ("--json",))
+    run_parser.add_argument("file")
 
 
 def _add_query_options(parser: argparse.ArgumentParser, scope: str) -> None:
@@ -87,11 +87,11 @@ def run_bisect(args: argparse.Namespace) -> int:
 
 def run_export(args: argparse.Namespace) -> int:
     """Runs `quorate incident export`."""
-    more = ["--open"] if args.open else []
+    open_arguments = ["--open"] if args.open else []
     file = args.file or f"{datetime.now(UTC):%Y%m%d-%H%M%S}.incident"
     if Path(file).is_file():
         raise UsageError(f"the file {file} exists: give another name, or remove it")
-    return _replay(args, _show_export, "export", "--into", file, *more)
+    return _replay(args, _show_export, "export", "--into", file, *open_arguments)
 
 
 def run_incident(args: argparse.Namespace) -> int:
@@ -133,8 +133,8 @@ def _replay(args: argparse.Namespace, show: Callable[[Any], None], *words: str) 
         with OwnFolder("quorate-past-") as folder:
             file = str(folder / "log.tar")
             with doing("fetching the log"):
-                quiet = with_client(args, partial(_save_log, file, since))
-            code, result = answer(PAST, *arguments[:-1], *quiet, "--", file)
+                quiet_arguments = with_client(args, partial(_save_log, file, since))
+            code, result = answer(PAST, *arguments[:-1], *quiet_arguments, "--", file)
         if (
             result is None
             or _is_found(result)
@@ -151,14 +151,17 @@ async def _save_log(file: str, since: datetime, client: Client) -> list[str]:
     from the last log entry until now, and are empty if that period is unknown."""
     from ..errors import QuorateError
 
-    quiet: list[str] = []
+    quiet_arguments: list[str] = []
     with suppress(QuorateError):  # The log is available even without a leader.
         clock = await client.clock.get()
         if clock.replicated is not None and clock.now is not None:
             clock_times = clock.replicated, clock.now
-            quiet = ["--quiet", *(str(round(each.timestamp() * 1000)) for each in clock_times)]
+            quiet_arguments = [
+                "--quiet",
+                *(str(round(each.timestamp() * 1000)) for each in clock_times),
+            ]
     await client.backups.save_log(file, since=since)
-    return quiet
+    return quiet_arguments
 
 
 def _start_times(args: argparse.Namespace) -> list[datetime]:
@@ -187,47 +190,58 @@ def show_bisect(result: dict[str, Any]) -> None:
         )
     problem = result["until"]
     if not result["found"]:
-        _show_nothing(result)
+        _show_not_found(result)
         return
-    for act in result["did"]:
-        print(line_of(act))
-    first = clock_of(result["first_at"])
-    again = f": the last of {result['times']} times since {first}" if result["times"] > 1 else ""
-    print(f"{clock_of(result['at'])}  {problem}, from log entry {result['index']} on{again}")
-    _show_acts("Before that, newest first:", result["before"])
+    for change in result["did"]:
+        print(line_of(change))
+    first_at = clock_of(result["first_at"])
+    recurrence_text = (
+        f": the last of {result['times']} times since {first_at}" if result["times"] > 1 else ""
+    )
+    print(
+        f"{clock_of(result['at'])}  {problem}, from log entry {result['index']} on{recurrence_text}"
+    )
+    _show_changes("Before that, newest first:", result["before"])
     if result["submitted"]:
         print("\nSubmitted in the 10 minutes before:")
-    for each in result["submitted"]:
-        print(f"{each['jobs']} jobs of task {each['task']}, by {_person(each['by'])}")
+    for submission in result["submitted"]:
+        print(
+            f"{submission['jobs']} jobs of task {submission['task']}, by "
+            f"{_author_name(submission['by'])}"
+        )
 
 
-def _show_nothing(result: dict[str, Any]) -> None:
-    already, asked = result["already_at"], result.get("looked_from")
-    since = clock_of(asked or result["log_from"])
-    how = f"already true at {clock_of(already)}" if already else f"never true since {since}"
-    print(f"{result['until']}: {how}, where the {'search' if asked else 'log'} begins")
+def _show_not_found(result: dict[str, Any]) -> None:
+    already_true_at, search_start = result["already_at"], result.get("looked_from")
+    since = clock_of(search_start or result["log_from"])
+    verdict = (
+        f"already true at {clock_of(already_true_at)}"
+        if already_true_at
+        else f"never true since {since}"
+    )
+    print(f"{result['until']}: {verdict}, where the {'search' if search_start else 'log'} begins")
     if result["alike"]:
         print(
             "Nothing has that name at the end of the log. Similar names: "
             f"{', '.join(result['alike'])}"
         )
-    elif already and asked:
+    elif already_true_at and search_start:
         print("Try an earlier --from")
-    elif already:
+    elif already_true_at:
         print("Try older backups with --data FOLDER")
-    _show_acts("Known changes, newest first:", result["before"])
+    _show_changes("Known changes, newest first:", result["before"])
 
 
-def _show_acts(title: str, acts: list[dict[str, Any]]) -> None:
-    if acts:
+def _show_changes(title: str, changes: list[dict[str, Any]]) -> None:
+    if changes:
         print(f"\n{title}")
-    for act in acts:
-        print(line_of(act))
+    for change in changes:
+        print(line_of(change))
 
 
 def line_of(act: dict[str, Any]) -> str:
     """Formats one change as its time, its author and its description."""
-    return f"{clock_of(act['at'])}  {_person(act['by'])}: {act['what']}"
+    return f"{clock_of(act['at'])}  {_author_name(act['by'])}: {act['what']}"
 
 
 def clock_of(at: str) -> str:
@@ -237,6 +251,6 @@ def clock_of(at: str) -> str:
     return time[:8] if is_recent else f"{day} {time[:8]}Z"
 
 
-def _person(by: str | None) -> str:
+def _author_name(by: str | None) -> str:
     """Returns the author's name without the key id that follows it."""
     return by.rpartition(" (")[0] or by if by else "somebody without a key"

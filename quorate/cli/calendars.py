@@ -27,79 +27,85 @@ def add(verbs: Commands) -> None:
     add_list(verbs, "calendars", COLUMNS, "list calendars")
     show = ask(verbs, "show", run_show, "show a calendar's days and the schedules that use it")
     create = ask(verbs, "create", run_create, "create a calendar from dates")
-    more = ask(verbs, "add", run_add, "add days, or change their labels")
-    less = ask(verbs, "remove", run_remove, "remove days")
-    taken = leaf(
+    add_parser = ask(verbs, "add", run_add, "add days, or change their labels")
+    remove_parser = ask(verbs, "remove", run_remove, "remove days")
+    import_parser = leaf(
         verbs, "import", run_import, "import holidays from a file, a country or a stock exchange"
     )
     delete = ask(verbs, "delete", run_delete, "delete a calendar that no schedule uses")
-    for parser in (show, create, more, less, taken, delete):
+    for parser in (show, create, add_parser, remove_parser, import_parser, delete):
         parser.add_argument("name")
-    for parser in (create, more):
+    for parser in (create, add_parser):
         parser.add_argument("days", nargs="*", metavar="DATE[=LABEL]", help="2026-12-25=Christmas")
-    less.add_argument("days", nargs="+", metavar="DATE")
+    remove_parser.add_argument("days", nargs="+", metavar="DATE")
     option(
         create, "--description", scope="calendar", default="", help="a description of the calendar"
     )
-    taken.add_argument(
+    import_parser.add_argument(
         "file",
         nargs="?",
         metavar="FILE",
         help="the file to import: ICS, CSV or a saved mail (.eml); - reads standard input",
     )
     option(
-        taken,
+        import_parser,
         "--country",
         scope="calendar",
         help="import the public holidays of this country: an ISO code, e.g. DE",
     )
     option(
-        taken, "--subdivision", scope="calendar", help="a state or region of the country, e.g. BY"
+        import_parser,
+        "--subdivision",
+        scope="calendar",
+        help="a state or region of the country, e.g. BY",
     )
     option(
-        taken,
+        import_parser,
         "--exchange",
         scope="calendar",
         help="import the holidays of this stock exchange, e.g. XNYS",
     )
     option(
-        taken, "--years", scope="calendar", help="the years to import, e.g. 2026,2027 or 2026-2030"
+        import_parser,
+        "--years",
+        scope="calendar",
+        help="the years to import, e.g. 2026,2027 or 2026-2030",
     )
     option(
-        taken,
+        import_parser,
         "--replace",
         scope="calendar",
         action="store_true",
         help="remove the calendar's existing days, instead of adding the imported days to them",
     )
-    file = taken.add_argument_group("with a file")
-    file.add_argument(
+    file_group = import_parser.add_argument_group("with a file")
+    file_group.add_argument(
         "--only",
         default="",
         metavar="TEXT",
         help="import only calendar entries whose name contains this text",
     )
-    file.add_argument(
+    file_group.add_argument(
         "--category", default="", help="import only calendar entries of this category, e.g. Holiday"
     )
-    file.add_argument(
+    file_group.add_argument(
         "--dates",
         choices=("dmy", "mdy"),
         default="",
         help="how to read a date like 03/04/2026: day first (dmy) or month first (mdy)",
     )
-    file.add_argument(
+    file_group.add_argument(
         "--timezone",
         default="",
         metavar="ZONE",
         help="the time zone in which calendar entries with a time of day are mapped to days",
     )
-    file.add_argument(
+    file_group.add_argument(
         "--part-days",
         action="store_true",
         help="also import days that a calendar entry covers only in part",
     )
-    file.add_argument(
+    file_group.add_argument(
         "--dry-run",
         action="store_true",
         help="show the days that would be imported, and change nothing",
@@ -122,34 +128,37 @@ async def run_show(client: Client, args: Namespace) -> Shown:
 
 async def run_create(client: Client, args: Namespace) -> Shown:
     """Runs `quorate calendars create`."""
-    days = _labelled(args.days)
+    days = _parse_labelled_days(args.days)
     view = await client.calendars.create(args.name, days, description=args.description)
-    return _days_of(view)
+    return _day_count_printer(view)
 
 
 async def run_add(client: Client, args: Namespace) -> Shown:
     """Runs `quorate calendars add`."""
-    days = _labelled(args.days)
-    return _days_of(await client.calendars.change(args.name, add=days))
+    days = _parse_labelled_days(args.days)
+    return _day_count_printer(await client.calendars.change(args.name, add=days))
 
 
 async def run_remove(client: Client, args: Namespace) -> Shown:
     """Runs `quorate calendars remove`, which removes days from a calendar."""
     days = [_day(text) for text in args.days]
     view = await client.calendars.change(args.name, remove=days)
-    return _days_of(view)
+    return _day_count_printer(view)
 
 
 def run_import(args: Namespace) -> None:
     """Runs `quorate calendars import`."""
-    public = [name for name in ("country", "subdivision", "exchange") if getattr(args, name)]
+    public_source_flags = [
+        name for name in ("country", "subdivision", "exchange") if getattr(args, name)
+    ]
     if args.file is None:
         flags = ("only", "category", "dates", "timezone", "part_days", "dry_run")
-        if given := [f"--{name.replace('_', '-')}" for name in flags if getattr(args, name)]:
+        if file_flags := [f"--{name.replace('_', '-')}" for name in flags if getattr(args, name)]:
             raise UsageError(
-                f"{given[0]} applies only to importing a file: quorate calendars import NAME FILE"
+                f"{file_flags[0]} applies only to importing a file: quorate calendars import NAME "
+                "FILE"
             )
-        if not public:
+        if not public_source_flags:
             raise UsageError(
                 "the holidays to import need a source: give a file (ICS or CSV), --country DE or "
                 "--exchange XNYS"
@@ -157,19 +166,20 @@ def run_import(args: Namespace) -> None:
         years = _years(args.years)
         with_client(args, lambda client: _import_public(client, args, years))(args)
         return
-    if public:
+    if public_source_flags:
         raise UsageError(
-            f"give either a file or --{public[0]} as the source of the holidays, not both"
+            f"give either a file or --{public_source_flags[0]} as the source of the holidays, not "
+            "both"
         )
-    found = _read(args)
-    for note in found.notes:
+    imported = _read_file(args)
+    for note in imported.notes:
         print(f"note: {note}", file=sys.stderr)
     if args.dry_run:
         print_rows(
-            args, [{"date": f"{day}", "label": name} for day, name in found.days.items()], DAY
+            args, [{"date": f"{day}", "label": name} for day, name in imported.days.items()], DAY
         )
         return
-    with_client(args, lambda client: _store(client, args, found.days))(args)
+    with_client(args, lambda client: _store_days(client, args, imported.days))(args)
 
 
 async def _import_public(client: Client, args: Namespace, years: list[int]) -> Shown:
@@ -181,16 +191,16 @@ async def _import_public(client: Client, args: Namespace, years: list[int]) -> S
         exchange=args.exchange,
         replace=args.replace,
     )
-    return _days_of(view)
+    return _day_count_printer(view)
 
 
-def _read(args: Namespace) -> Found:
+def _read_file(args: Namespace) -> Found:
     """Reads the calendar file. This runs before any request to the cluster."""
     from .calendar_files import CalendarRefused, Wanted, read_calendar
 
     if "://" in args.file:
         raise UsageError(f"{args.file} is a URL; download it first: curl -o days.ics ADDRESS")
-    wanted = Wanted(
+    options = Wanted(
         years=tuple(_years(args.years)) if args.years else (),
         only=args.only,
         category=args.category,
@@ -200,7 +210,7 @@ def _read(args: Namespace) -> Found:
     )
     try:
         raw = sys.stdin.buffer.read() if args.file == "-" else Path(args.file).read_bytes()
-        return read_calendar(raw, wanted, date.today().year)
+        return read_calendar(raw, options, date.today().year)
     except OSError as error:
         raise UsageError(
             f"the calendar file {args.file} cannot be read: {error.strerror or error}"
@@ -209,20 +219,22 @@ def _read(args: Namespace) -> Found:
         raise UsageError(f"the calendar file {args.file} cannot be imported: {error}") from None
 
 
-async def _store(client: Client, args: Namespace, days: dict[date, str]) -> Shown:
+async def _store_days(client: Client, args: Namespace, days: dict[date, str]) -> Shown:
     """Stores the days, creating the calendar if needed. Existing days stay, unless --replace is
     given."""
     from ..errors import NotFound
 
-    named: Days = {day.isoformat(): label for day, label in days.items()}
+    labels_by_date: Days = {day.isoformat(): label for day, label in days.items()}
     try:
         if args.replace:
-            seen = await client.calendars.get(args.name)
+            existing = await client.calendars.get(args.name)
             put = client.calendars.put
-            return _days_of(await put(args.name, named, description=seen.description))
-        return _days_of(await client.calendars.change(args.name, add=named))
+            return _day_count_printer(
+                await put(args.name, labels_by_date, description=existing.description)
+            )
+        return _day_count_printer(await client.calendars.change(args.name, add=labels_by_date))
     except NotFound:
-        return _days_of(await client.calendars.create(args.name, named))
+        return _day_count_printer(await client.calendars.create(args.name, labels_by_date))
 
 
 async def run_delete(client: Client, args: Namespace) -> Shown:
@@ -231,11 +243,11 @@ async def run_delete(client: Client, args: Namespace) -> Shown:
     return done(f"deleted calendar {args.name}", {"name": args.name, "deleted": True})
 
 
-def _days_of(view: CalendarView) -> Shown:
+def _day_count_printer(view: CalendarView) -> Shown:
     return done(f"calendar {view.name} has {counted(len(view.days), 'day')}", view)
 
 
-def _labelled(words: list[str]) -> dict[Any, str]:
+def _parse_labelled_days(words: list[str]) -> dict[Any, str]:
     """Parses DATE=LABEL arguments."""
     pairs = (word.partition("=") for word in words)
     return {_day(day): label for day, _, label in pairs}

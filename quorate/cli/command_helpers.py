@@ -106,15 +106,15 @@ async def do_each(what: str, names: Sequence[str], act: Callable[[str], Awaitabl
     from ..errors import QuorateError, Unavailable
 
     code = 0
-    for at, name in enumerate(names, 1):
+    for position, name in enumerate(names, 1):
         try:
             await act(name)
         except QuorateError as error:
-            is_over = type(error) is Unavailable and at < len(names)
-            left = f"; not tried: {', '.join(names[at:])}" if is_over else ""
-            complain(f"{what} {name}: {error}{left}")
+            should_stop = type(error) is Unavailable and position < len(names)
+            untried_text = f"; not tried: {', '.join(names[position:])}" if should_stop else ""
+            complain(f"{what} {name}: {error}{untried_text}")
             code = 1
-            if is_over:
+            if should_stop:
                 break
     return code
 
@@ -148,5 +148,5 @@ async def all_of(client: Client, path: str, **params: int) -> list[dict[str, Any
     from ..clients.pagination import items_of
     from ..wire.base import Page
 
-    pages = Page[dict[str, Any]]
-    return [item async for item in items_of(client.transport, path, pages, **params)]
+    page_type = Page[dict[str, Any]]
+    return [item async for item in items_of(client.transport, path, page_type, **params)]

@@ -190,8 +190,10 @@ def build_parser() -> argparse.ArgumentParser:
         rows.setdefault(name, Extension(entry))
     for name, row in rows.items():
         has_help = name != "node"  # The server prints the help of `node`.
-        added = commands.add_parser(name, help=row.help, description=row.help, add_help=has_help)
-        added.declare = partial(row.declare, name)
+        subparser = commands.add_parser(
+            name, help=row.help, description=row.help, add_help=has_help
+        )
+        subparser.declare = partial(row.declare, name)
     return parser
 
 
@@ -221,11 +223,11 @@ def run(argv: Sequence[str] | None = None) -> int:
     """Runs the command line and returns the exit code. The caller handles KeyboardInterrupt."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     print_any_text()  # An encoding error on stdout must not fail a command that succeeded.
-    own, rest = _split(arguments)
+    own_arguments, rest = _split(arguments)
     try:
         _require_text(arguments)
         parser = build_parser()
-        args = parser.parse_args(own)
+        args = parser.parse_args(own_arguments)
     except (UsageError, extend.ExtensionError) as error:
         return _print_error(error, 2)
     except SystemExit as stop:

@@ -33,29 +33,29 @@ def add(verbs: Commands) -> None:
         scope="events",
         help="how long the event is kept for steps that wait later (default: 1d)",
     )
-    start = ask(verbs, "on", run_on, "create a rule that starts a job for each matching event")
-    start.add_argument("event", help="an event name, or a prefix such as payment:*")
-    start.add_argument(
+    on_parser = ask(verbs, "on", run_on, "create a rule that starts a job for each matching event")
+    on_parser.add_argument("event", help="an event name, or a prefix such as payment:*")
+    on_parser.add_argument(
         "task",
         help="the task to start; it receives the event's name as `event` and its payload as `body`",
     )
-    option(start, "--id", scope="events", help="the id of the rule (default: the task's name)")
+    option(on_parser, "--id", scope="events", help="the id of the rule (default: the task's name)")
     option(
-        start, "--when", scope="events", action="append", metavar="FIELD=JSON",
+        on_parser, "--when", scope="events", action="append", metavar="FIELD=JSON",
         help=("only events whose payload has this value, e.g. currency=EUR or /total=5; may be "
         "repeated"),
     )  # fmt: skip
-    add_started(start, "events")
+    add_started(on_parser, "events")
     option(
-        start,
+        on_parser,
         "--past",
         scope="events",
         action="store_true",
         help="also start jobs for past events that are still kept, up to the last 1,000",
     )
     ask(verbs, "rules", run_rules, "list the rules")
-    stop = ask(verbs, "off", run_off, "delete a rule")
-    stop.add_argument("id")
+    off_parser = ask(verbs, "off", run_off, "delete a rule")
+    off_parser.add_argument("id")
 
 
 async def run_on(client: Client, args: argparse.Namespace) -> Shown:
@@ -70,12 +70,12 @@ async def run_on(client: Client, args: argparse.Namespace) -> Shown:
         raise UsageError(f"the value of --when is invalid: {error}") from None
     job = started(args)
     if args.id is None:
-        await _require_same(client, args.task, args.event)
+        await _require_same_event(client, args.task, args.event)
     view = await client.rules.set(args.id or args.task, args.event, job, when, past=args.past)
     return done(f"events {view.event} start task {args.task}", view)
 
 
-async def _require_same(client: Client, name: str, event: str) -> None:
+async def _require_same_event(client: Client, name: str, event: str) -> None:
     """Raises UsageError if a rule with this name already exists for another event. The user
     probably wants a second rule, and not to replace the existing rule."""
     try:
@@ -97,10 +97,14 @@ def _condition(text: str) -> dict[str, Any]:
     if not (name and equals):
         raise UsageError(f"--when takes FIELD=JSON, not {text!r}")
     try:
-        plain = msgspec.json.decode(value)
+        parsed_value = msgspec.json.decode(value)
     except msgspec.DecodeError:
-        plain = value
-    return {"op": "==", "value": plain, "pointer": name if name.startswith("/") else f"/{name}"}
+        parsed_value = value
+    return {
+        "op": "==",
+        "value": parsed_value,
+        "pointer": name if name.startswith("/") else f"/{name}",
+    }
 
 
 async def run_rules(client: Client, args: argparse.Namespace) -> Shown:

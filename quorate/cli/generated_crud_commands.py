@@ -58,10 +58,10 @@ def add_show(verbs: Commands, resource_type: str, help: str) -> None:
 def add_set(verbs: Commands, resource_type: str, request: type[Struct]) -> None:
     """Adds a `set` subcommand with one flag for each field of `request`."""
     text = f"create or replace one {singular(resource_type)}"
-    store = ask(verbs, "set", partial(_set, resource_type, request), text)
-    store.add_argument("name")
+    set_parser = ask(verbs, "set", partial(_set, resource_type, request), text)
+    set_parser.add_argument("name")
     for flag, options in _flags(request).values():
-        store.add_argument(flag, **options)
+        set_parser.add_argument(flag, **options)
 
 
 def add_delete(verbs: Commands, resource_type: str, help: str) -> None:
@@ -69,8 +69,8 @@ def add_delete(verbs: Commands, resource_type: str, help: str) -> None:
 
     async def run(client: Client, args: argparse.Namespace) -> Shown:
         await _resource(client, resource_type).delete(args.name)
-        spec = f"{singular(resource_type)} {args.name} is deleted"
-        return done(spec, {"name": args.name, "deleted": True})
+        message = f"{singular(resource_type)} {args.name} is deleted"
+        return done(message, {"name": args.name, "deleted": True})
 
     ask(verbs, "delete", run, help).add_argument("name")
 
@@ -117,7 +117,7 @@ def _flag(field: Field) -> tuple[str, dict[str, Any]]:
     converted and validated with the whole request."""
     from msgspec import inspect
 
-    kind, text = _described(field.type)
+    kind, text = _unwrap_type(field.type)
     name = field.name
     spec: dict[str, Any] = {"required": field.required, "help": text.replace("%", "%%")}
     spec["dest"] = f"field {name}"  # The prefix keeps a field `version` apart from --version.
@@ -127,7 +127,7 @@ def _flag(field: Field) -> tuple[str, dict[str, Any]]:
         spec["choices"] = ("true", "false")
     elif isinstance(kind, inspect.LiteralType):
         spec["choices"] = kind.values
-    elif isinstance(kind, inspect.ListType) and not _is_json(_described(kind.item_type)[0]):
+    elif isinstance(kind, inspect.ListType) and not _is_json(_unwrap_type(kind.item_type)[0]):
         spec |= {"action": "append", "help": f"{text} May be repeated.".lstrip()}
     elif _is_json(kind):
         spec |= {"type": json_value, "metavar": "JSON"}
@@ -136,7 +136,7 @@ def _flag(field: Field) -> tuple[str, dict[str, Any]]:
     return f"--{name.replace('_', '-')}", spec
 
 
-def _described(kind: Type) -> tuple[Type, str]:
+def _unwrap_type(kind: Type) -> tuple[Type, str]:
     """Returns a field's type, without Optional and metadata, and its description."""
     from msgspec import inspect
 
@@ -147,9 +147,9 @@ def _described(kind: Type) -> tuple[Type, str]:
             kind = kind.type
             continue
         if isinstance(kind, inspect.UnionType):
-            given = [each for each in kind.types if not isinstance(each, inspect.NoneType)]
-            if len(given) == 1:
-                kind = given[0]
+            members = [each for each in kind.types if not isinstance(each, inspect.NoneType)]
+            if len(members) == 1:
+                kind = members[0]
                 continue
         return kind, text
 
@@ -157,5 +157,5 @@ def _described(kind: Type) -> tuple[Type, str]:
 def _is_json(kind: Type) -> bool:
     from msgspec import inspect
 
-    several = (inspect.AnyType, inspect.DictType, inspect.ListType, inspect.StructType)
-    return isinstance(kind, (*several, inspect.UnionType))
+    structured_types = (inspect.AnyType, inspect.DictType, inspect.ListType, inspect.StructType)
+    return isinstance(kind, (*structured_types, inspect.UnionType))

@@ -24,46 +24,48 @@ def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "hooks", COLUMNS, "list the hooks, with their refused and ignored deliveries")
     add_show(verbs, "hooks", "show the details of a hook")
-    store = ask(verbs, "set", run_set, "create or replace a hook")
-    store.add_argument("name")
-    store.add_argument(
+    set_parser = ask(verbs, "set", run_set, "create or replace a hook")
+    set_parser.add_argument("name")
+    set_parser.add_argument(
         "sender",
         choices=SENDERS,
         help="the sender's signature scheme: " + "; ".join(SENDERS.values()),
     )
-    store.add_argument("task", help="the task that each webhook delivery starts")
+    set_parser.add_argument("task", help="the task that each webhook delivery starts")
     secret_help = (
         "the signing secret as the sender shows it, secret://NAME, or - to read it from "
         "standard input"
     )
-    option(store, "--secret", scope="hook", required=True, help=secret_help)
+    option(set_parser, "--secret", scope="hook", required=True, help=secret_help)
     option(
-        store,
+        set_parser,
         "--old-secret",
         scope="hook",
         help="a second signing secret to accept while the webhook's sender rotates secrets",
     )
     option(
-        store,
+        set_parser,
         "--event",
         scope="hook",
         action="append",
         help="accept only webhook deliveries of this event type, e.g. push or invoice.*",
     )
     option(
-        store, "--deduplicate-by", scope="hook", choices=("id", "body"), default="id",
+        set_parser, "--deduplicate-by", scope="hook", choices=("id", "body"), default="id",
         help="recognise a repeated webhook delivery by its delivery id (default), or by its body "
         "alone",
     )  # fmt: skip
     option(
-        store, "--headers", scope="hook", action="store_true",
+        set_parser, "--headers", scope="hook", action="store_true",
         help="pass the sender's documented headers to the task, as the argument `headers`",
     )  # fmt: skip
-    add_started(store, "hook")
-    shown = ask(verbs, "deliveries", run_deliveries, "list the last jobs that a hook has started")
-    shown.add_argument("name")
-    again = ask(verbs, "replay", run_replay, "run the job of a delivery again")
-    again.add_argument("job_id")
+    add_started(set_parser, "hook")
+    deliveries_parser = ask(
+        verbs, "deliveries", run_deliveries, "list the last jobs that a hook has started"
+    )
+    deliveries_parser.add_argument("name")
+    replay_parser = ask(verbs, "replay", run_replay, "run the job of a delivery again")
+    replay_parser.add_argument("job_id")
     add_delete(verbs, "hooks", "delete a hook; later deliveries to it are refused")
 
 

@@ -29,10 +29,10 @@ COLUMNS = (
 def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "limits", COLUMNS, "list the limits of keys")
-    put = ask(verbs, "set", run_set, "set limits for each value of a key, or for one value")
-    limit_options(put)
-    breaker_options(put)
-    put.add_argument(
+    set_parser = ask(verbs, "set", run_set, "set limits for each value of a key, or for one value")
+    limit_options(set_parser)
+    breaker_options(set_parser)
+    set_parser.add_argument(
         "--weight",
         type=int,
         help="the relative share in queues that are shared fairly by this limit key (default: 1)",
@@ -42,13 +42,15 @@ def add(verbs: Commands) -> None:
         verbs, "pause", run_pause, "stop starting the jobs of one key value; running jobs continue"
     )
     resume = ask(verbs, "resume", run_resume, "resume starting the jobs of one key value")
-    breaks = ask(verbs, "breaker", run_break, "open or close the circuit breaker of one key value")
-    for parser in (pause, resume, breaks):
+    breaker_parser = ask(
+        verbs, "breaker", run_break, "open or close the circuit breaker of one key value"
+    )
+    for parser in (pause, resume, breaker_parser):
         parser.add_argument("key", help="the name of the limit key, e.g. customer")
         parser.add_argument("value")
-    open_options(breaks)
+    open_options(breaker_parser)
     option(pause, "--note", scope="queue", help="the reason, which is shown to other users")
-    for parser in (put, delete):
+    for parser in (set_parser, delete):
         parser.add_argument("key", help="the name of the limit key, e.g. customer")
         parser.add_argument(
             "value",

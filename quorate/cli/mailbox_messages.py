@@ -93,7 +93,7 @@ def _message(args: Namespace) -> dict[str, Any]:
     return {"payload": payload, "idempotency_key": args.idempotency_key, **topic}
 
 
-def _value(value: Any) -> Shown:
+def _json_printer(value: Any) -> Shown:
     """Returns a printer that shows the value as JSON, with or without --json."""
     import msgspec
 
@@ -102,16 +102,18 @@ def _value(value: Any) -> Shown:
 
 def run_send(args: Namespace) -> None:
     """Runs `quorate messages send`."""
-    to, message = _recipient(args), _message(args)
-    sent = with_client(args, lambda client: client.messages.send(to, **message))
+    recipient, message = _recipient(args), _message(args)
+    sent = with_client(args, lambda client: client.messages.send(recipient, **message))
     job = f"the new job {sent.job_id}" if sent.is_new_job else f"job {sent.job_id}"
     done(f"message {sent.id} is in the mailbox of {job}", sent)(args)
 
 
 def run_request(args: Namespace) -> None:
     """Runs `quorate messages request`."""
-    to, message = _recipient(args), {**_message(args), "timeout": args.timeout}
-    _value(with_client(args, lambda client: client.messages.request(to, **message)))(args)
+    recipient, message = _recipient(args), {**_message(args), "timeout": args.timeout}
+    _json_printer(with_client(args, lambda client: client.messages.request(recipient, **message)))(
+        args
+    )
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
@@ -134,4 +136,4 @@ async def run_state(client: Client, args: Namespace) -> Shown:
     view = await client.messages.published(_address(args), args.name, wait=args.wait or 0)
     if view.published_at is None:
         raise NotFound(f"The durable function has not published a value named {args.name!r}.")
-    return _value(view.payload)
+    return _json_printer(view.payload)

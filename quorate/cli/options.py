@@ -24,12 +24,12 @@ LEVELS: tuple[Consistency, ...] = ("stale", "leader", "linearizable")
 def seconds(text: str) -> float:
     """Parses a duration flag, such as 30, 30s or 5min."""
     try:
-        found = parse_duration(text)
+        duration = parse_duration(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
-    if not 0 <= found < float("inf"):
+    if not 0 <= duration < float("inf"):
         raise argparse.ArgumentTypeError(f"the duration {text!r} must be finite and not negative")
-    return found
+    return duration
 
 
 def size(text: str) -> int:
@@ -103,28 +103,30 @@ class LazyParser(argparse.ArgumentParser):
 
     declare: Callable[[argparse.ArgumentParser], None] | None = None
 
-    def _complete(self) -> None:
+    def _ensure_declared(self) -> None:
         declare, self.declare = self.declare, None
         if declare is not None:
             declare(self)
 
     def parse_known_args(self, *args: Any, **kwargs: Any) -> Any:
-        self._complete()
-        found, unknown = super().parse_known_args(*args, **kwargs)
-        return found, self._join(found, unknown)
+        self._ensure_declared()
+        namespace, unknown = super().parse_known_args(*args, **kwargs)
+        return namespace, self._append_leftovers(namespace, unknown)
 
-    def _join(self, found: argparse.Namespace, unknown: list[str]) -> list[str]:
+    def _append_leftovers(self, namespace: argparse.Namespace, unknown: list[str]) -> list[str]:
         """Appends leftover arguments to the last positional list, and returns those still unknown.
         argparse drops the rest of a list, such as ids, when an option interrupts it."""
-        lists = [each for each in self._get_positional_actions()[-1:] if each.nargs in ("*", "+")]
-        if not (unknown and lists) or any(text.startswith("-") for text in unknown):
+        list_actions = [
+            each for each in self._get_positional_actions()[-1:] if each.nargs in ("*", "+")
+        ]
+        if not (unknown and list_actions) or any(text.startswith("-") for text in unknown):
             return unknown
-        last = lists[0]
-        setattr(found, last.dest, [*(getattr(found, last.dest) or ()), *unknown])
+        action = list_actions[0]
+        setattr(namespace, action.dest, [*(getattr(namespace, action.dest) or ()), *unknown])
         return []
 
     def format_help(self) -> str:
-        self._complete()
+        self._ensure_declared()
         return super().format_help()
 
 
@@ -180,10 +182,10 @@ def common_options(parser: argparse.ArgumentParser, heeded: Container[str] = COM
     """Adds the global options, which are accepted before and after every command. The help shows
     only the options in `heeded`."""
     group = parser.add_argument_group("anywhere")
-    for flag, how in COMMON.items():
-        shown = how if flag in heeded else {**how, "help": argparse.SUPPRESS}
+    for flag, spec in COMMON.items():
+        effective_spec = spec if flag in heeded else {**spec, "help": argparse.SUPPRESS}
         # A subparser's default must not overwrite a value given before the subcommand.
-        group.add_argument(flag, default=argparse.SUPPRESS, **shown)
+        group.add_argument(flag, default=argparse.SUPPRESS, **effective_spec)
 
 
 def use_key_file(args: argparse.Namespace) -> None:
@@ -264,15 +266,17 @@ def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any
                 f"the environment variable QUORATE_RETRY_SECONDS is invalid: {error}"
             ) from None
 
-    level = getattr(args, "consistency", None) or bare(os.environ.get("QUORATE_CONSISTENCY", ""))
-    level = level or None
-    if level not in (None, *LEVELS):
+    consistency = getattr(args, "consistency", None) or bare(
+        os.environ.get("QUORATE_CONSISTENCY", "")
+    )
+    consistency = consistency or None
+    if consistency not in (None, *LEVELS):
         raise UsageError(f"QUORATE_CONSISTENCY must be one of {', '.join(LEVELS)}")
 
     async def main() -> T:
         try:
             nodes = getattr(args, "nodes", None)
-            client = Client(nodes, retry_seconds=retry_s, consistency=level)
+            client = Client(nodes, retry_seconds=retry_s, consistency=consistency)
         except ValueError as error:
             raise UsageError(str(error)) from error
         async with client:
@@ -318,10 +322,10 @@ def _standard_input() -> str:
 
 def pairs_of(texts: list[str] | None, flag: str, example: str) -> dict[str, str] | None:
     """Parses NAME=VALUE arguments. Returns None if there are none."""
-    given = [text for text in dict.fromkeys(texts or ()) if not isinstance(text, FromVariable)]
-    names = [text.partition("=")[0] for text in given]
-    if twice := next((name for name in names if names.count(name) > 1), None):
-        raise UsageError(f"{flag} has two values for {twice}: give only one")
+    explicit = [text for text in dict.fromkeys(texts or ()) if not isinstance(text, FromVariable)]
+    names = [text.partition("=")[0] for text in explicit]
+    if duplicate := next((name for name in names if names.count(name) > 1), None):
+        raise UsageError(f"{flag} has two values for {duplicate}: give only one")
     pairs = dict(text.partition("=")[::2] for text in texts or ())
     if not all(pairs) or not all(pairs.values()):
         raise UsageError(f"{flag} takes a name and a value: {example}")

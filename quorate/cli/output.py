@@ -41,7 +41,7 @@ def print_json(value: Any) -> None:
     if not text.isascii() and not _is_unicode(sys.stdout):
         import json
 
-        text = re.sub(r"[^\0-\x7f]", lambda found: json.dumps(found[0])[1:-1], text)
+        text = re.sub(r"[^\0-\x7f]", lambda match: json.dumps(match[0])[1:-1], text)
     sys.stdout.write(text + "\n")
 
 
@@ -90,9 +90,9 @@ def print_item(args: argparse.Namespace, item: Mapping[str, Any]) -> None:
     if wants_json(args):
         print_json(item)
         return
-    shown = {name: value for name, value in item.items() if value not in (None, [], {})}
-    width = max((len(name) for name in shown), default=0)
-    for name, value in shown.items():
+    fields = {name: value for name, value in item.items() if value not in (None, [], {})}
+    width = max((len(name) for name in fields), default=0)
+    for name, value in fields.items():
         print(f"{name.ljust(width)}  {_text(value)}")
 
 

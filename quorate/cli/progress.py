@@ -29,26 +29,26 @@ def progress(rest: Callable[[], str]) -> Iterator[Callable[[int], None]]:
     `rest()`."""
     from ..errors import OutcomeUnknown, Unavailable
 
-    width = done = 0
+    width = done_count = 0
 
     def report(jobs: int) -> None:
-        nonlocal width, done
-        done = jobs
+        nonlocal width, done_count
+        done_count = jobs
         if sys.stderr.isatty():
             line = f"{jobs} jobs so far"
             print(f"\r{line}", end="", file=sys.stderr, flush=True)
             width = len(line)
 
-    def wipe() -> None:
+    def erase_line() -> None:
         if width:
             print(f"\r{' ' * width}\r", end="", file=sys.stderr, flush=True)
 
     try:
         yield report
     except BaseException as error:
-        wipe()
-        is_lost = isinstance(error, OutcomeUnknown | KeyboardInterrupt)
-        if is_lost or (done and isinstance(error, Unavailable)):
+        erase_line()
+        is_outcome_unknown = isinstance(error, OutcomeUnknown | KeyboardInterrupt)
+        if is_outcome_unknown or (done_count and isinstance(error, Unavailable)):
             complain(rest())
         raise
-    wipe()
+    erase_line()

@@ -35,19 +35,19 @@ async def run_list(client: Client, args: Namespace) -> Shown:
 
 async def run_answer(client: Client, args: Namespace) -> Shown:
     """Runs `quorate questions answer`."""
-    asked = await client.questions.get(args.id)
-    view = await client.questions.answer(args.id, _value(args.value, asked.schema))
+    question = await client.questions.get(args.id)
+    view = await client.questions.answer(args.id, _parse_answer(args.value, question.schema))
     return done(f"question {view.id} is answered", view)
 
 
-def _value(given: str, schema: Any) -> Any:
+def _parse_answer(text: str, schema: Any) -> Any:
     """Parses the answer as JSON. Returns the text unchanged if it is not JSON, or if the schema
     expects a string and the text is not a JSON string."""
     import msgspec
 
     try:
-        value = msgspec.json.decode(given)
+        value = msgspec.json.decode(text)
     except msgspec.DecodeError:
-        return given
+        return text
     kind = schema.get("type") if isinstance(schema, dict) else None
-    return given if kind == "string" and not isinstance(value, str) else value
+    return text if kind == "string" and not isinstance(value, str) else value

@@ -49,19 +49,19 @@ def add(verbs: Commands) -> None:
         verbs, "pause", run_pause, "stop starting the jobs of a queue; running jobs continue"
     )
     resume = ask(verbs, "resume", run_resume, "resume starting the jobs of a queue")
-    bound = ask(verbs, "limit", run_limit, "set a queue's size, concurrency and rate limits")
+    limit_parser = ask(verbs, "limit", run_limit, "set a queue's size, concurrency and rate limits")
     purge = leaf(verbs, "purge", run_purge, "cancel all pending jobs of a queue")
     yes_option(purge)
-    for parser in (pause, resume, bound, purge):
+    for parser in (pause, resume, limit_parser, purge):
         parser.add_argument("name")
-    bound.add_argument(
+    limit_parser.add_argument(
         "jobs_max",
         metavar="JOBS",
         nargs="?",
         help="the maximum number of pending jobs, or none for no limit",
     )
-    limit_options(bound)
-    bound.add_argument(
+    limit_options(limit_parser)
+    limit_parser.add_argument(
         "--weight",
         metavar="N",
         help="the queue's share of workers relative to other queues, or none",
@@ -131,14 +131,15 @@ async def run_limit(client: Client, args: Namespace) -> Shown:
     """Runs `quorate queues limit`."""
     limits = limits_of(args, needed=args.jobs_max is None and args.weight is None)
     if args.weight is not None:
-        limits["weight"] = _count(args.weight)
+        limits["weight"] = _parse_limit(args.weight)
     if args.jobs_max is not None:
-        limits["jobs_max"] = _count(args.jobs_max)
+        limits["jobs_max"] = _parse_limit(args.jobs_max)
     view = await client.queues.change(args.name, **limits)
-    bound = f"takes up to {view.jobs_max} pending jobs" if view.jobs_max else ""
-    share = f"has a weight of {view.weight}" if view.weight else ""
+    size_text = f"takes up to {view.jobs_max} pending jobs" if view.jobs_max else ""
+    weight_text = f"has a weight of {view.weight}" if view.weight else ""
     phrases = (
-        " and ".join(filter(None, [bound, limits_text(view), share])) or "has no limit of its own"
+        " and ".join(filter(None, [size_text, limits_text(view), weight_text]))
+        or "has no limit of its own"
     )
     return done(f"queue {view.name} {phrases}", view)
 
@@ -163,10 +164,10 @@ def run_purge(args: Namespace) -> int:
 
 async def run_tasks(client: Client, args: Namespace) -> Shown:
     """Runs `quorate tasks list`."""
-    found = plain(await client.task_names.list())
-    for each in () if wants_json(args) else found:
-        each["options"] = "; ".join(filter(None, map(_options_text, each["declared"]))) or None
-    return rows(found, TASK_COLUMNS)
+    tasks = plain(await client.task_names.list())
+    for task in () if wants_json(args) else tasks:
+        task["options"] = "; ".join(filter(None, map(_options_text, task["declared"]))) or None
+    return rows(tasks, TASK_COLUMNS)
 
 
 def _options_text(declared: dict[str, Any]) -> str:
@@ -194,12 +195,12 @@ async def run_share(client: Client, args: Namespace) -> Shown:
     """Runs `quorate queues share`."""
     key = None if args.key == "none" else args.key
     view = await client.queues.change(args.name, fair_by=key)
-    how = (
+    description = (
         f"is shared fairly by {view.fair_by}"
         if view.fair_by
         else ("is no longer shared fairly by a key")
     )
-    return done(f"queue {view.name} {how}", view)
+    return done(f"queue {view.name} {description}", view)
 
 
 async def run_stick(client: Client, args: Namespace) -> Shown:
@@ -207,8 +208,10 @@ async def run_stick(client: Client, args: Namespace) -> Shown:
     key = None if args.key == "none" else args.key
     view = await client.queues.change(args.name, sticky_by=key)
     key = view.sticky_by
-    how = f"jobs with the same {key} go to the same worker" if key else "jobs go to any worker"
-    return done(f"queue {view.name}: {how}", view)
+    description = (
+        f"jobs with the same {key} go to the same worker" if key else "jobs go to any worker"
+    )
+    return done(f"queue {view.name}: {description}", view)
 
 
 async def run_order(client: Client, args: Namespace) -> Shown:
@@ -224,13 +227,13 @@ async def run_order(client: Client, args: Namespace) -> Shown:
     if not changes:
         raise UsageError("no order was chosen for the queue's jobs: give --aging or --by-deadline")
     view = await client.queues.change(args.name, **changes)
-    how = [
+    clauses = [
         f"a waiting job's priority rises by one level every {view.aging_seconds:g} s"
         if view.aging_seconds
         else "",
         "within a priority, the earliest deadline comes first" if view.by_deadline else "",
     ]
-    phrases = " and ".join(filter(None, how)) or "jobs start by priority, the oldest first"
+    phrases = " and ".join(filter(None, clauses)) or "jobs start by priority, the oldest first"
     return done(f"queue {view.name}: {phrases}", view)
 
 
@@ -308,13 +311,13 @@ def limits_of(args: Namespace, *, needed: bool) -> dict[str, Any]:
     set no limit."""
     limits: dict[str, Any] = {}
     if args.concurrency is not None:
-        limits["concurrency"] = _count(args.concurrency)
+        limits["concurrency"] = _parse_limit(args.concurrency)
     if args.rate is not None:
         limits["rate"] = None if args.rate == "none" else args.rate
     if args.burst is not None:
-        limits["burst"] = _count(args.burst)
+        limits["burst"] = _parse_limit(args.burst)
     if getattr(args, "breaker", None) is not None:
-        limits["breaker"] = _count(args.breaker)
+        limits["breaker"] = _parse_limit(args.breaker)
     if getattr(args, "probe_seconds", None) is not None:
         limits["probe_seconds"] = args.probe_seconds
     if needed and not limits:
@@ -338,7 +341,7 @@ def limits_text(view: Any) -> str:
     return " and ".join(phrases)
 
 
-def _count(text: str) -> int | None:
+def _parse_limit(text: str) -> int | None:
     if text == "none":
         return None
     if not text.isdecimal() or not int(text):

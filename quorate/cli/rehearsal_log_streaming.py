@@ -43,37 +43,37 @@ async def follow(
     exists, so that the log it fetches extends up to that backup. Raises Unavailable if no node is
     readable for a minute.
     """
-    ends, length, before = time.monotonic() + seconds, FIRST_SECONDS, None
-    has_begun = asyncio.Event()
+    deadline, round_seconds, previous_folder = time.monotonic() + seconds, FIRST_SECONDS, None
+    first_backup_saved = asyncio.Event()
 
-    async def past() -> bool:
-        await has_begun.wait()
+    async def check_past() -> bool:
+        await first_backup_saved.wait()
         return judge_past is None or await judge_past()
 
-    judging: asyncio.Future[bool] = asyncio.ensure_future(past())
+    check_task: asyncio.Future[bool] = asyncio.ensure_future(check_past())
     for number in count(1):
-        left = ends - time.monotonic()
-        if before is not None and left <= 0:
+        remaining_seconds = deadline - time.monotonic()
+        if previous_folder is not None and remaining_seconds <= 0:
             break
         folder = scratch / str(number)
         folder.mkdir()
-        if before is not None:
-            os.link(before / LAST, folder / FIRST)
-        round_ = Round(client, folder, has_begun, judging)
-        gathering = asyncio.ensure_future(round_.gather(min(left, length)))
+        if previous_folder is not None:
+            os.link(previous_folder / LAST, folder / FIRST)
+        round_ = Round(client, folder, first_backup_saved, check_task)
+        gather_task = asyncio.ensure_future(round_.gather(min(remaining_seconds, round_seconds)))
         try:
-            both: set[asyncio.Future[Any]] = {gathering, judging}
+            both: set[asyncio.Future[Any]] = {gather_task, check_task}
             await asyncio.wait(both, return_when="FIRST_COMPLETED")
-            has_begun.set()  # Check the earlier log even if following fails.
-            if not await judging:
+            first_backup_saved.set()  # Check the earlier log even if following fails.
+            if not await check_task:
                 return
-            await gathering
+            await gather_task
         finally:
-            gathering.cancel()
-            await asyncio.gather(gathering, return_exceptions=True)
-        judging, before = asyncio.ensure_future(judge(folder)), folder
-        length = min(2 * length, LONGEST_SECONDS)
-    await judging
+            gather_task.cancel()
+            await asyncio.gather(gather_task, return_exceptions=True)
+        check_task, previous_folder = asyncio.ensure_future(judge(folder)), folder
+        round_seconds = min(2 * round_seconds, LONGEST_SECONDS)
+    await check_task
 
 
 class Round:
@@ -89,89 +89,94 @@ class Round:
     ) -> None:
         self._client = client
         self._folder = folder
-        self._has_begun = has_begun
-        self._judging = judging
-        self._began = 0  # Log index of the first backup. `_forget` keeps it.
-        self._files = 0
-        self._reached = 0  # Index of the last entry received.
-        self._wanted: int | None = None  # Log index of the last backup.
+        self._first_backup_saved = has_begun
+        self._previous_check = judging
+        self._first_index = 0  # Log index of the first backup. `_reset` keeps it.
+        self._file_count = 0
+        self._received_index = 0  # Index of the last entry received.
+        self._target_index: int | None = None  # Log index of the last backup.
 
     async def gather(self, seconds: float) -> None:
         """Collects the log until `seconds` have passed and the last backup is saved."""
-        ends, gives_up = time.monotonic() + seconds, time.monotonic() + UNREADABLE_SECONDS_MAX
+        deadline, retry_deadline = (
+            time.monotonic() + seconds,
+            time.monotonic() + UNREADABLE_SECONDS_MAX,
+        )
         while True:
             error: QuorateError = Unavailable("the cluster lists no node that can be read from")
             for node in await nodes_to_read(self._client):
-                reached = self._reached
+                previous_index = self._received_index
                 try:
-                    async with only(node) as one:
-                        if await self._listen(one, ends):
+                    async with only(node) as node_client:
+                        if await self._stream_from(node_client, deadline):
                             return
                 except NotFound:
                     raise Unavailable(
                         "the cluster's release is too old to stream its log: omit --for"
                     ) from None
                 except Conflict:  # The node has already discarded the entries that we need.
-                    self._forget()
-                except QuorateError as refused:
-                    error = refused
-                if self._reached > reached:
-                    gives_up = time.monotonic() + UNREADABLE_SECONDS_MAX
-            if time.monotonic() > gives_up:
+                    self._reset()
+                except QuorateError as node_error:
+                    error = node_error
+                if self._received_index > previous_index:
+                    retry_deadline = time.monotonic() + UNREADABLE_SECONDS_MAX
+            if time.monotonic() > retry_deadline:
                 raise error
             await asyncio.sleep(RETRY_SECONDS)
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         for file in self._folder.iterdir():
             file.unlink()
-        self._reached, self._wanted = 0, None
+        self._received_index, self._target_index = 0, None
 
-    async def _listen(self, node: Client, ends: float) -> bool:
+    async def _stream_from(self, node: Client, deadline: float) -> bool:
         """Streams the log from one node. Returns False if the stream ended before the round was
         complete."""
-        first, last = self._folder / FIRST, self._folder / LAST
-        if not first.exists():
-            await node.backups.save(first, consistency="stale")
-        if not self._reached:
-            self._reached = (await asyncio.to_thread(check, first))["index"]
-            if 0 < self._began < self._reached:
+        first_backup, last_backup = self._folder / FIRST, self._folder / LAST
+        if not first_backup.exists():
+            await node.backups.save(first_backup, consistency="stale")
+        if not self._received_index:
+            self._received_index = (await asyncio.to_thread(check, first_backup))["index"]
+            if 0 < self._first_index < self._received_index:
                 complain(
-                    f"log entries {self._began + 1} to {self._reached} were not followed: the "
-                    "nodes no longer had them. Rehearse again to have them applied"
+                    f"log entries {self._first_index + 1} to {self._received_index} were not "
+                    "followed: the nodes no longer had them. Rehearse again to have them applied"
                 )
-            self._began = self._reached
-            self._has_begun.set()
-        self._files += 1
-        path = self._folder / f"log-{self._reached + 1:020d}-{self._files:016x}.kept"
-        saving: asyncio.Future[dict[str, Any]] | None = None
-        stream = node.backups.follow_log(path, self._reached)
+            self._first_index = self._received_index
+            self._first_backup_saved.set()
+        self._file_count += 1
+        path = self._folder / f"log-{self._received_index + 1:020d}-{self._file_count:016x}.kept"
+        backup_task: asyncio.Future[dict[str, Any]] | None = None
+        stream = node.backups.follow_log(path, self._received_index)
         try:
-            async for reached in stream:
-                self._reached = reached
-                is_due = time.monotonic() >= ends and self._judging.done()
+            async for index in stream:
+                self._received_index = index
+                is_due = time.monotonic() >= deadline and self._previous_check.done()
                 is_over = is_due or path.stat().st_size > LOG_BYTES_MAX
-                if is_over and saving is None and self._wanted is None:
-                    saving = asyncio.ensure_future(node.backups.save(last, consistency="stale"))
-                if saving is not None and saving.done():
-                    self._wanted, saving = saving.result()["index"], None
-                if self._wanted is not None and self._reached >= self._wanted:
+                if is_over and backup_task is None and self._target_index is None:
+                    backup_task = asyncio.ensure_future(
+                        node.backups.save(last_backup, consistency="stale")
+                    )
+                if backup_task is not None and backup_task.done():
+                    self._target_index, backup_task = backup_task.result()["index"], None
+                if self._target_index is not None and self._received_index >= self._target_index:
                     return True
         finally:
             await stream.aclose()
-            if saving is not None:
-                saving.cancel()
+            if backup_task is not None:
+                backup_task.cancel()
         return False
 
 
 async def nodes_to_read(client: Client) -> list[str]:
     """Returns the addresses of the nodes, followers first, to keep load off the leader."""
-    given = client.transport.nodes
+    configured = client.transport.nodes
     try:
         members = (await client.cluster())["members"]
     except QuorateError:
-        return list(given)
+        return list(configured)
     members.sort(key=lambda each: (not each["connected"], each["role"] == "leader"))
-    return list(dict.fromkeys([*(each["http"] for each in members if each["http"]), *given]))
+    return list(dict.fromkeys([*(each["http"] for each in members if each["http"]), *configured]))
 
 
 def only(node: str) -> Client:

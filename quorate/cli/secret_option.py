@@ -22,26 +22,30 @@ def with_secrets(payload: Any, options: Sequence[str]) -> Any:
 
     for option in options:
         pointer, _, text = option.partition("=")
-        value, count = re.subn(rf"\{{({NAME})\}}", lambda found: Secret(found[1]), text)
+        value, count = re.subn(rf"\{{({NAME})\}}", lambda match: Secret(match[1]), text)
         if not count or pointer[:1] not in ("", "/"):
             raise UsageError(
                 f"--secret takes POINTER=TEXT with a {{name}} in the text, e.g. {EXAMPLE}"
             )
-        steps = [step.replace("~1", "/").replace("~0", "~") for step in pointer.split("/")[1:]]
-        payload = _with_field(payload, steps, value, pointer)
+        segments = [
+            segment.replace("~1", "/").replace("~0", "~") for segment in pointer.split("/")[1:]
+        ]
+        payload = _with_field(payload, segments, value, pointer)
     return payload
 
 
-def _with_field(parent: Any, steps: list[str], value: str, pointer: str) -> Any:
-    if not steps:
+def _with_field(parent: Any, segments: list[str], value: str, pointer: str) -> Any:
+    if not segments:
         return value
-    step, rest = steps[0], steps[1:]
+    segment, rest = segments[0], segments[1:]
     if parent is None:
         parent = {}
     if isinstance(parent, dict):
-        parent[step] = _with_field(parent.get(step), rest, value, pointer)
-    elif isinstance(parent, list) and step.isdecimal() and int(step) < len(parent):
-        parent[int(step)] = _with_field(parent[int(step)], rest, value, pointer)
+        parent[segment] = _with_field(parent.get(segment), rest, value, pointer)
+    elif isinstance(parent, list) and segment.isdecimal() and int(segment) < len(parent):
+        parent[int(segment)] = _with_field(parent[int(segment)], rest, value, pointer)
     else:
-        raise UsageError(f"--secret {pointer}: the payload has no object or list item for {step!r}")
+        raise UsageError(
+            f"--secret {pointer}: the payload has no object or list item for {segment!r}"
+        )
     return parent

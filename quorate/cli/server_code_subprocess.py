@@ -26,23 +26,23 @@ def offline(
 
 def answer(module: str, *arguments: str) -> tuple[int, Any]:
     """Runs the module and returns its exit code and its parsed output, or None for no output."""
-    printed: list[Any] = []
-    return _run(True, module, printed.append, *arguments), printed[0] if printed else None
+    outputs: list[Any] = []
+    return _run(True, module, outputs.append, *arguments), outputs[0] if outputs else None
 
 
 def _run(captures_output: bool, module: str, show: Callable[[Any], None], *arguments: str) -> int:
     command = command_of("quorate.cli.processes.run_server_module", module, *arguments)
-    started = (
+    popen = (
         partial(subprocess.Popen, stdout=subprocess.PIPE) if captures_output else subprocess.Popen
     )
-    with started(command) as process:
+    with popen(command) as process:
         try:
-            printed = (
+            stdout = (
                 process.stdout.read() if captures_output and process.stdout is not None else b""
             )
             code: int = process.wait()
-            if captures_output and printed:
-                show(json.loads(printed))
+            if captures_output and stdout:
+                show(json.loads(stdout))
             return code
         except KeyboardInterrupt:  # The subprocess got Ctrl-C too. Let it clean up.
             with contextlib.suppress(subprocess.TimeoutExpired):

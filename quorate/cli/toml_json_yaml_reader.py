@@ -22,16 +22,16 @@ def read_document(path: str, *, has_yaml: bool = False) -> Any:
     the format, ignoring case. If the extension is unknown, the first characters decide."""
     import tomllib
 
-    ending = Path(path).suffix.lower()
-    if ending in YAML and not has_yaml:
+    suffix = Path(path).suffix.lower()
+    if suffix in YAML and not has_yaml:
         raise UsageError(f"{path} is YAML, which this command does not read: use TOML or JSON")
     try:
         text = decode_text(Path(path).read_bytes())
-        if ending in YAML:
+        if suffix in YAML:
             from .yaml_reader import read_yaml
 
             return read_yaml(text)
-        if ending == ".json" or (ending != ".toml" and _JSON.match(text)):
+        if suffix == ".json" or (suffix != ".toml" and _JSON.match(text)):
             return _json(text)
         return tomllib.loads(text)
     except (OSError, ValueError) as error:

@@ -37,50 +37,51 @@ def run(args: Namespace) -> int:
     if args.list == (args.id is not None):
         raise UsageError("give either the id of the operation to undo, or --list")
     if args.list:
-        found = with_client(args, lambda client: client.undo.list())
-        print_rows(args, plain(found), COLUMNS)
+        operations = with_client(args, lambda client: client.undo.list())
+        print_rows(args, plain(operations), COLUMNS)
         return 0
-    left = answer = with_client(args, lambda client: client.undo.run(args.id, dry_run=True))
+    preview = result = with_client(args, lambda client: client.undo.run(args.id, dry_run=True))
     if not args.dry_run:
         with progress(
             lambda: f"run `quorate undo {args.id}` again to restore the rest"
         ) as report_progress:
-            answer = with_client(
+            result = with_client(
                 args, lambda client: client.undo.run(args.id, tell=report_progress)
             )
-    how = (
+    verdict = (
         "at most would be restored; this was a dry run, and nothing was changed"
         if args.dry_run
         else "restored"
     )
-    if answer.undone and not left.undone:
-        how = "were restored by an earlier undo; nothing was left to do"
-    print_done(args, f"{answer.undone} {how}", plain(answer))
-    shown, stays = (
-        answer.left[:NAMED_MAX],
+    if result.undone and not preview.undone:
+        verdict = "were restored by an earlier undo; nothing was left to do"
+    print_done(args, f"{result.undone} {verdict}", plain(result))
+    listed_jobs, not_restored_text = (
+        result.left[:NAMED_MAX],
         "would not be restored" if args.dry_run else "was not restored",
     )
-    tasks = with_client(args, partial(_tasks, shown)) if shown else []
-    for each, task in zip(shown, tasks, strict=True):
-        complain(f"job {each.id}{task} {stays}: {each.detail}")
-    count = answer.left_count + (len(answer.left) if args.dry_run else 0)
+    tasks = with_client(args, partial(_task_suffixes, listed_jobs)) if listed_jobs else []
+    for each, task in zip(listed_jobs, tasks, strict=True):
+        complain(f"job {each.id}{task} {not_restored_text}: {each.detail}")
+    count = result.left_count + (len(result.left) if args.dry_run else 0)
     if count > NAMED_MAX:
-        others = count - len(shown)
+        unlisted_count = count - len(listed_jobs)
         complain(
-            f"{others} more jobs are not restored; --json lists the first thousand with the reasons"
+            f"{unlisted_count} more jobs are not restored; --json lists the first thousand with "
+            "the reasons"
         )
-    return 1 if answer.left and not args.dry_run else 0
+    return 1 if result.left and not args.dry_run else 0
 
 
-async def _tasks(jobs: list[ItemResult], client: Client) -> list[str]:
+async def _task_suffixes(jobs: list[ItemResult], client: Client) -> list[str]:
     """Returns a suffix with the task name for each job, such as ` (send_mail)`, because an id alone
     tells the user little. The suffix is empty if the job cannot be fetched."""
     import asyncio
 
-    found = await asyncio.gather(
+    views = await asyncio.gather(
         *(client.jobs.get(each.id) for each in jobs), return_exceptions=True
     )
-    return ["" if isinstance(each, BaseException) else f" ({each.name})" for each in found]
+    return ["" if isinstance(each, BaseException) else f" ({each.name})" for each in views]
 
 
 def undo_hint(undo: str | None) -> str:
@@ -102,11 +103,13 @@ def bulk_undo_hint(args: Namespace, undo: str | None) -> str:
     if not undo or wants_json(args):
         return ""
     try:
-        kept = with_client(args, lambda client: client.undo.run(undo, dry_run=True))
+        preview = with_client(args, lambda client: client.undo.run(undo, dry_run=True))
     except QuorateError:
         return undo_hint(undo)
-    lost = (
-        f"\n{kept.left_count} of them cannot be restored: the cluster had no room to keep "
+    lost_note = (
+        f"\n{preview.left_count} of them cannot be restored: the cluster had no room to keep "
         "them for undo"
     )
-    return (undo_hint(undo) if kept.undone or kept.left else "") + (lost if kept.left_count else "")
+    return (undo_hint(undo) if preview.undone or preview.left else "") + (
+        lost_note if preview.left_count else ""
+    )

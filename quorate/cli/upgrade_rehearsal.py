@@ -65,7 +65,7 @@ def run_rehearse(args: argparse.Namespace) -> int:
     if args.release is not None:
         return _run_other_release(args)
     if args.data:
-        return _judge(args, args.data)
+        return _rehearse_folder(args, args.data)
     with OwnFolder("quorate-past-") as folder:
         if args.seconds:
             return with_client(args, lambda client: _follow(args, client, folder))
@@ -80,28 +80,32 @@ def _run_other_release(args: argparse.Namespace) -> int:
         "--for": args.seconds and f"{args.seconds}s",
         "--data": args.data,
     }
-    words = [f"{flag}={value}" for flag, value in flags.items() if value]
-    words += ["--json"] if wants_json(args) else []
+    arguments = [f"{flag}={value}" for flag, value in flags.items() if value]
+    arguments += ["--json"] if wants_json(args) else []
     # An older release has no --no-json, so the choice is passed in the environment.
     environ = {**environ, "QUORATE_JSON": str(int(wants_json(args)))}
-    with subprocess.Popen([*program, "rehearse", *words], env=os.environ | environ) as other:
+    with subprocess.Popen([*program, "rehearse", *arguments], env=os.environ | environ) as process:
         try:
-            return other.wait()
+            return process.wait()
         except KeyboardInterrupt:  # The subprocess got Ctrl-C too. Let it clean up.
             with contextlib.suppress(subprocess.TimeoutExpired):
-                other.wait(CLEANUP_SECONDS)
+                process.wait(CLEANUP_SECONDS)
             raise
         finally:
-            other.terminate()
+            process.terminate()
 
 
 def _program_in(path: Path) -> tuple[list[str], dict[str, str]]:
     """Returns the command that starts the release at `path`, and the environment variables it
     needs."""
-    for each in (path, path / "bin" / "quorate", path / ".venv" / "bin" / "quorate"):
+    for candidate in (path, path / "bin" / "quorate", path / ".venv" / "bin" / "quorate"):
         # Check the name: any other program that exits with 0 would count as a pass.
-        if each.name.startswith("quorate") and each.is_file() and os.access(each, os.X_OK):
-            return [str(each)], {}
+        if (
+            candidate.name.startswith("quorate")
+            and candidate.is_file()
+            and os.access(candidate, os.X_OK)
+        ):
+            return [str(candidate)], {}
     if (path / "quorate" / "__main__.py").is_file():
         return [sys.executable, "-P", "-m", "quorate"], {"PYTHONPATH": str(path)}
     raise UsageError(
@@ -110,38 +114,40 @@ def _program_in(path: Path) -> tuple[list[str], dict[str, str]]:
     )
 
 
-def _rehearse(args: argparse.Namespace, folder: Path, ask: Callable[[Work], Any]) -> int:
+def _rehearse(
+    args: argparse.Namespace, folder: Path, run_with_client: Callable[[Work], Any]
+) -> int:
     """Fetches the existing log, replays it and returns the exit code.
 
     A busy cluster's log contains snapshots to compare the replayed state with. If the log has no
     snapshot, or if a digest differs, a node's state is also fetched, to show which fields differ.
     """
     file, state = folder / "log.tar", folder / "state.tar"
-    marks = ask(_marks)
-    code, found = 1, None
-    for tried in range(TRIES):
+    digests = run_with_client(_node_digests)
+    code, result = 1, None
+    for attempt in range(TRIES):
         with doing("fetching the log"):
-            ask(partial(_fetch_log, file, tried))
-        known = [f"--state={state}"] if state.exists() else []
-        outcome = (f"--marks={json.dumps(marks)}", *known, "--", str(file))
-        code, found = answer(PAST, "rehearse", *outcome)
+            run_with_client(partial(_fetch_log, file, attempt))
+        state_arguments = [f"--state={state}"] if state.exists() else []
+        arguments = (f"--marks={json.dumps(digests)}", *state_arguments, "--", str(file))
+        code, result = answer(PAST, "rehearse", *arguments)
         file.unlink()
-        if found is None:
+        if result is None:
             break
-        lacks_state = not found["states"] if found["good"] else found["differs"]
-        if lacks_state and not found["fields"] and not known:
+        lacks_state = not result["states"] if result["good"] else result["differs"]
+        if lacks_state and not result["fields"] and not state_arguments:
             with doing("fetching the state at its end"):
-                ask(partial(_fetch_state, state))
-        elif found["good"] or not found["is_short"]:
+                run_with_client(partial(_fetch_state, state))
+        elif result["good"] or not result["is_short"]:
             break
     state.unlink(missing_ok=True)
-    if found is not None:
-        (print_json if wants_json(args) else _show)(found)
+    if result is not None:
+        (print_json if wants_json(args) else _show)(result)
         sys.stdout.flush()  # With --json, the next lines are written by other processes.
     return code
 
 
-def _judge(args: argparse.Namespace, data: str) -> int:
+def _rehearse_folder(args: argparse.Namespace, data: str) -> int:
     return offline(args, PAST, _show, "rehearse", "--", data)
 
 
@@ -152,29 +158,29 @@ async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int
 
     codes, loop = list[int](), asyncio.get_running_loop()
 
-    def ask(work: Work) -> Any:
+    def run_with_client(work: Work) -> Any:
         """Runs `work` from another thread on this event loop, where Ctrl-C cancels it."""
         return asyncio.run_coroutine_threadsafe(work(client), loop).result()
 
-    async def judge_past() -> bool:
-        codes.append(await asyncio.to_thread(_rehearse, args, folder, ask))
+    async def check_past() -> bool:
+        codes.append(await asyncio.to_thread(_rehearse, args, folder, run_with_client))
         return not codes[-1]
 
-    async def judge(part: Path) -> bool:
-        codes.append(await asyncio.to_thread(_judge, args, str(part)))
-        shutil.rmtree(part)
+    async def check_round(round_folder: Path) -> bool:
+        codes.append(await asyncio.to_thread(_rehearse_folder, args, str(round_folder)))
+        shutil.rmtree(round_folder)
         return not codes[-1]
 
-    await follow(client, args.seconds, folder, judge, judge_past)
+    await follow(client, args.seconds, folder, check_round, check_past)
     return codes[-1]
 
 
-async def _marks(client: Client) -> list[dict[str, Any]]:
+async def _node_digests(client: Client) -> list[dict[str, Any]]:
     """Returns the applied index and the state digest of each reachable node."""
     from ..clients.client import Client
     from ..errors import QuorateError
 
-    marks = []
+    digests = []
     for member in (await client.cluster())["members"]:
         if not member["http"]:
             continue
@@ -182,16 +188,16 @@ async def _marks(client: Client) -> list[dict[str, Any]]:
             async with Client(
                 member["http"], retry_seconds=0, consistency="stale", follow_members=False
             ) as node:
-                outcome = await node.cluster()
+                status = await node.cluster()
         except QuorateError:
             continue  # `cluster status` reports unreachable nodes.
-        digest = int(outcome["digest"], 16)
-        marks.append({"who": member["id"], "index": outcome["applied_index"], "digest": digest})
-    return marks
+        digest = int(status["digest"], 16)
+        digests.append({"who": member["id"], "index": status["applied_index"], "digest": digest})
+    return digests
 
 
-async def _from_any_node(client: Client, ask: Callable[[Client], Awaitable[None]]) -> None:
-    """Calls `ask` on each node until one succeeds. Raises the last node's error if none does."""
+async def _from_any_node(client: Client, fetch: Callable[[Client], Awaitable[None]]) -> None:
+    """Calls `fetch` on each node until one succeeds. Raises the last node's error if none does."""
     from ..errors import QuorateError, Unavailable
     from .rehearsal_log_streaming import nodes_to_read, only
 
@@ -199,17 +205,17 @@ async def _from_any_node(client: Client, ask: Callable[[Client], Awaitable[None]
     for address in await nodes_to_read(client):
         try:
             async with only(address) as node:
-                return await ask(node)
-        except QuorateError as refused:
-            error = refused
+                return await fetch(node)
+        except QuorateError as node_error:
+            error = node_error
     raise error
 
 
 async def _fetch_state(file: Path, client: Client) -> None:
-    async def ask(node: Client) -> None:
+    async def fetch(node: Client) -> None:
         await node.backups.save(file)
 
-    await _from_any_node(client, ask)
+    await _from_any_node(client, fetch)
 
 
 async def _fetch_log(file: Path, tried: int, client: Client) -> None:
@@ -217,7 +223,7 @@ async def _fetch_log(file: Path, tried: int, client: Client) -> None:
     because the log may come from backups, which are updated once a second."""
     import asyncio
 
-    async def ask(node: Client) -> None:
+    async def fetch(node: Client) -> None:
         now = datetime.now(UTC)
         for minutes in PAST_MINUTES:
             since = now - timedelta(minutes=minutes)
@@ -226,7 +232,7 @@ async def _fetch_log(file: Path, tried: int, client: Client) -> None:
         await node.backups.save_log(file, since=since)
 
     await asyncio.sleep(min(tried, 1))
-    await _from_any_node(client, ask)
+    await _from_any_node(client, fetch)
 
 
 def _show(outcome: dict[str, Any]) -> None:
@@ -240,13 +246,13 @@ def _show(outcome: dict[str, Any]) -> None:
             "results as the cluster"
         )
     elif outcome["differs"]:
-        mark = outcome["differs"]
-        if mark["index"] == outcome["equal"]:
-            print(f"{mark['who']} differs from other nodes: see the runbook, nodes that differ")
+        mismatch = outcome["differs"]
+        if mismatch["index"] == outcome["equal"]:
+            print(f"{mismatch['who']} differs from other nodes: see the runbook, nodes that differ")
             return
         print(
-            f"do not upgrade: entry {mark['index']} leads to a different digest than on "
-            f"{mark['who']}; the digests were still equal after entry {outcome['equal']}"
+            f"do not upgrade: entry {mismatch['index']} leads to a different digest than on "
+            f"{mismatch['who']}; the digests were still equal after entry {outcome['equal']}"
         )
     elif outcome["bugs"]:
         print(f"do not upgrade: entry {outcome['last']} raised {outcome['bugs'][0]}")
@@ -259,14 +265,14 @@ def _show(outcome: dict[str, Any]) -> None:
     if outcome["commands"]:
         print(f"  commands of entry {outcome['last']}: {', '.join(outcome['commands'])}")
     for field in outcome["fields"]:
-        print(f"  {_field(field)}")
+        print(f"  {_format_difference(field)}")
 
 
-def _field(outcome: dict[str, Any]) -> str:
-    what = " ".join(filter(None, (outcome["kind"], outcome["name"], outcome["field"])))
-    by = ""
-    if outcome["entry"]:
-        by = f", changed by {outcome['command']} in entry {outcome['entry']}"
-    if outcome["first_entry"] != outcome["entry"]:
-        by += f", first by {outcome['first_command']} in {outcome['first_entry']}"
-    return f"{what}: {outcome['here']!r} here, {outcome['there']!r} in the cluster{by}"
+def _format_difference(difference: dict[str, Any]) -> str:
+    what = " ".join(filter(None, (difference["kind"], difference["name"], difference["field"])))
+    cause = ""
+    if difference["entry"]:
+        cause = f", changed by {difference['command']} in entry {difference['entry']}"
+    if difference["first_entry"] != difference["entry"]:
+        cause += f", first by {difference['first_command']} in {difference['first_entry']}"
+    return f"{what}: {difference['here']!r} here, {difference['there']!r} in the cluster{cause}"

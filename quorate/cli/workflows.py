@@ -70,26 +70,26 @@ def add(verbs: Commands) -> None:
         metavar="JSON",
         help="the completed step's output, or - to read it from stdin; later steps may need it",
     )
-    which = retry.add_mutually_exclusive_group()
-    which.add_argument(
+    selection_group = retry.add_mutually_exclusive_group()
+    selection_group.add_argument(
         "--failed", action="store_true", help="rerun only the failed steps (the default)"
     )
-    which.add_argument(
+    selection_group.add_argument(
         "--all", action="store_true", help="rerun every step, including completed ones"
     )
 
 
 def add_rerun_options(parser: ArgumentParser) -> None:
     """Adds the options that `workflows rerun` and `schedules rerun` share."""
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument(
+    selection_group = parser.add_mutually_exclusive_group()
+    selection_group.add_argument(
         "--from",
         dest="steps",
         metavar="STEP",
         action="append",
         help="rerun this step and all steps that depend on it; may be repeated",
     )
-    which.add_argument("--all", action="store_true", help="rerun every step")
+    selection_group.add_argument("--all", action="store_true", help="rerun every step")
     for flag, text in (
         ("--failed", "start only from steps that failed or were cancelled"),
         ("--no-downstream", "do not rerun later steps that have already run"),
@@ -138,11 +138,12 @@ async def run_rerun(client: Client, args: Namespace) -> Shown:
 
 def run_mark(args: Namespace) -> int:
     """Runs `quorate workflows mark`."""
-    given = {} if args.result is None else {"output": json_value(args.result)}
+    output_argument = {} if args.result is None else {"output": json_value(args.result)}
     view = with_client(
-        args, lambda client: client.workflows.mark(args.id, args.step, args.status, **given)
+        args,
+        lambda client: client.workflows.mark(args.id, args.step, args.status, **output_argument),
     )
-    _changed(view)(args)
+    _status_printer(view)(args)
     return 0
 
 
@@ -167,26 +168,26 @@ def run_show(args: Namespace) -> int:
 async def run_cancel(client: Client, args: Namespace) -> Shown:
     """Runs `quorate workflows cancel`."""
     view = await client.workflows.cancel(args.id)
-    return _changed(view)
+    return _status_printer(view)
 
 
 async def run_pause(client: Client, args: Namespace) -> Shown:
     """Runs `quorate workflows pause`."""
-    return _changed(await client.workflows.pause(args.id))
+    return _status_printer(await client.workflows.pause(args.id))
 
 
 async def run_resume(client: Client, args: Namespace) -> Shown:
     """Runs `quorate workflows resume`."""
-    return _changed(await client.workflows.resume(args.id))
+    return _status_printer(await client.workflows.resume(args.id))
 
 
 async def run_retry(client: Client, args: Namespace) -> Shown:
     """Runs `quorate workflows retry`."""
     view = await client.workflows.retry(args.id, failed_only=not args.all)
-    return _changed(view)
+    return _status_printer(view)
 
 
-def _changed(view: WorkflowView) -> Shown:
+def _status_printer(view: WorkflowView) -> Shown:
     data = {"id": view.id, "status": view.status}
     return done(f"workflow {view.id} ({view.name}) is {view.status}", data)
 
@@ -196,19 +197,19 @@ def drawing(view: WorkflowView) -> Iterator[str]:
     dependency, and its line names its other dependencies."""
     reason = f": {view.reason}" if view.reason else ""
     yield f"{view.name} {view.id} {view.status}{reason}"
-    places = {step.id: place for place, step in enumerate(view.steps)}
-    below: dict[str, list[StepView]] = {}
+    positions = {step.id: position for position, step in enumerate(view.steps)}
+    children: dict[str, list[StepView]] = {}
     for step in view.steps:
-        last = max((edge.step for edge in step.after), key=places.__getitem__, default="")
-        below.setdefault(last, []).append(step)
-    roots = reversed(below.get("", []))
+        parent_id = max((edge.step for edge in step.after), key=positions.__getitem__, default="")
+        children.setdefault(parent_id, []).append(step)
+    roots = reversed(children.get("", []))
     stack = [(step, "", n == 0) for n, step in enumerate(roots)]
     while stack:  # Not recursive, because a chain may have a thousand steps.
         step, indent, is_last = stack.pop()
         yield f"{indent}{'└─' if is_last else '├─'} {_line(step)}"
-        inner = indent + ("   " if is_last else "│  ")
-        under = reversed(below.get(step.id, []))
-        stack += [(child, inner, n == 0) for n, child in enumerate(under)]
+        child_indent = indent + ("   " if is_last else "│  ")
+        step_children = reversed(children.get(step.id, []))
+        stack += [(child, child_indent, n == 0) for n, child in enumerate(step_children)]
 
 
 def _line(step: StepView) -> str:
@@ -223,14 +224,14 @@ def _line(step: StepView) -> str:
         parts.append(f"run {step.reruns + 1}")
     if step.undo is not None:
         parts.append(f"undo {step.undo.status}")
-    waits = [
+    dependencies = [
         edge.step
         + {"failure": " fails", "ended": " ends"}.get(edge.on, "")
         + (f" returns {edge.when}" if edge.when else "")
         for edge in step.after
     ]
-    if len(waits) > 1 or any(edge.on != "success" or edge.when for edge in step.after):
-        parts.append(f"after {', '.join(waits)}")
+    if len(dependencies) > 1 or any(edge.on != "success" or edge.when for edge in step.after):
+        parts.append(f"after {', '.join(dependencies)}")
     if step.reason:
         parts.append(step.reason)
     return "  ".join(parts)

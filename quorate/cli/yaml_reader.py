@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 NEEDS = "reading YAML needs an extra package: pip install 'quorate[yaml]'"
 
-_PLAIN = (
+_SCALAR_RESOLVERS = (
     ("null", r"~|null|Null|NULL|", ["~", "n", "N", ""]),
     ("bool", r"true|True|TRUE|false|False|FALSE", [*"tTfF"]),
     ("int", r"[-+]?(?:0|[1-9][0-9]*)", [*"-+0123456789"]),
@@ -25,10 +25,10 @@ def read_yaml(text: str) -> Any:
     except ImportError:
         raise ValueError(NEEDS) from None
     try:
-        found = [each for each in yaml.load_all(text, _loader()) if each is not None]
+        documents = [each for each in yaml.load_all(text, _loader()) if each is not None]
     except yaml.YAMLError as error:
         raise ValueError(" ".join(str(error).split()).replace('"<unicode string>", ', "")) from None
-    return found[0] if len(found) == 1 else found
+    return documents[0] if len(documents) == 1 else documents
 
 
 @cache
@@ -52,7 +52,7 @@ def _loader() -> Any:
                 )
             return super().construct_mapping(node, deep)
 
-    for kind, pattern, first in _PLAIN:
+    for kind, pattern, first in _SCALAR_RESOLVERS:
         Loader.add_implicit_resolver(f"{_TAG}{kind}", re.compile(f"(?:{pattern})$"), first)
     return Loader
 

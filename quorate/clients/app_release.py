@@ -35,8 +35,8 @@ def resolve_release(asked: str, task: str) -> str:
     """Resolves a job's `release=` option to a release name. An empty string means any release."""
     if asked != SAME:
         return "" if asked == ANY else asked
-    own = own_release()
-    if not own and task not in _warned:
+    release = own_release()
+    if not release and task not in _warned:
         _warned.add(task)
         logger.warning(
             "task %s wants workers of the same release, but this process has no release, "
@@ -44,7 +44,7 @@ def resolve_release(asked: str, task: str) -> str:
             "workers",
             task,
         )
-    return own
+    return release
 
 
 def known_release(asked: str) -> str:
@@ -52,12 +52,12 @@ def known_release(asked: str) -> str:
     process has no release, instead of silently allowing any."""
     if asked != SAME:
         return require_release(asked)
-    if not (own := own_release()):
+    if not (release := own_release()):
         raise ValueError(
             "release='same' cannot be used, because this process has no release (the version of "
             "your code): set QUORATE_RELEASE, or name the release"
         )
-    return own
+    return release
 
 
 def require_release(name: str) -> str:

@@ -28,7 +28,9 @@ KEYLESS_MAX = 100_000  # A job that submits more than this is unlikely to wait f
 BAD = ("failed", "cancelled", "skipped")
 
 EndAll = Callable[[list[str]], Awaitable[Any]]
-_ending: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
+_cancel_tasks: set[asyncio.Task[None]] = (
+    set()
+)  # The event loop holds only weak references to tasks.
 
 
 class ChildJobs:
@@ -37,7 +39,7 @@ class ChildJobs:
     def __init__(self, end: EndAll) -> None:
         self.own: dict[str, None] = {}
         self.keyless: dict[str, None] = {}
-        self._end = end
+        self._cancel = end
         # A blocking client starts its event loop only if there is something to cancel.
         self._home_loop = RUNNER.get() or asyncio.get_running_loop()
 
@@ -47,26 +49,26 @@ class ChildJobs:
             home = self._home_loop
             with suppress(RuntimeError, ClientClosed):  # the loop has ended
                 loop = home if isinstance(home, asyncio.AbstractEventLoop) else home.loop
-                loop.call_soon_threadsafe(self._begin_end, list(self.own))
+                loop.call_soon_threadsafe(self._start_cancel_task, list(self.own))
 
-    def _begin_end(self, ids: list[str]) -> None:
-        task = asyncio.create_task(self._end_all(ids))
-        _ending.add(task)
-        task.add_done_callback(_ending.discard)
+    def _start_cancel_task(self, ids: list[str]) -> None:
+        task = asyncio.create_task(self._cancel_all(ids))
+        _cancel_tasks.add(task)
+        task.add_done_callback(_cancel_tasks.discard)
 
-    async def _end_all(self, ids: list[str]) -> None:
+    async def _cancel_all(self, ids: list[str]) -> None:
         with suppress(QuorateError):
-            await self._end(ids)
+            await self._cancel(ids)
 
 
-def _job() -> RunningJob | None:
+def _current_job() -> RunningJob | None:
     get_context = CURRENT.get(None)
     return None if get_context is None else get_context()
 
 
 def is_repeated() -> bool:
     """Returns whether the caller runs inside a job that is past its first attempt."""
-    job = _job()
+    job = _current_job()
     return job is not None and job.attempt > 1
 
 
@@ -74,33 +76,33 @@ def claim(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
     """Records submitted (id, key) pairs as children of the current job, so that they are cancelled
     with it. A child's key starts with the job's id. A submission without a key counts only while it
     is awaited. Does nothing outside a job."""
-    job = _job()
+    job = _current_job()
     if job is None:
         return
-    found = job.offspring.get(end)
-    if found is None:
-        found = job.offspring[end] = ChildJobs(end)
-    for each, key in started:
+    children = job.offspring.get(end)
+    if children is None:
+        children = job.offspring[end] = ChildJobs(end)
+    for child_id, key in started:
         if key is None:
-            if len(found.keyless) < KEYLESS_MAX:
-                found.keyless[each] = None
+            if len(children.keyless) < KEYLESS_MAX:
+                children.keyless[child_id] = None
         elif key.startswith(job.job_id) and not key[len(job.job_id) :][:1].isalnum():
-            found.own[each] = None
+            children.own[child_id] = None
 
 
 @contextmanager
 def awaited(end: EndAll, each: str) -> Iterator[None]:
     """Treats a keyless submission as a child while the current job waits for it in this block."""
-    job = _job()
-    found = None if job is None else job.offspring.get(end)
-    if found is None or each not in found.keyless:
+    job = _current_job()
+    children = None if job is None else job.offspring.get(end)
+    if children is None or each not in children.keyless:
         yield
         return
-    found.own[each] = None
+    children.own[each] = None
     try:
         yield
     finally:
-        found.own.pop(each, None)
+        children.own.pop(each, None)
 
 
 async def register_child_jobs(
@@ -110,18 +112,26 @@ async def register_child_jobs(
     job is a retry, jobs that were found by key and had failed are submitted again."""
     if CURRENT.get(None) is None:
         return ids
-    before: dict[str, int] = {
-        job_id: place
-        for place, job_id in enumerate(ids)
-        if not is_new(job_id) and requests[place].on_conflict in (None, "return")
+    existing_positions: dict[str, int] = {
+        job_id: position
+        for position, job_id in enumerate(ids)
+        if not is_new(job_id) and requests[position].on_conflict in (None, "return")
     }
-    if before and is_repeated():
-        statuses = await jobs.status_many(before)
-        places = [before[item.id] for item in statuses if item.status in BAD and item.id in before]
-        again = [replace(requests[place], on_conflict="replace") for place in places]
+    if existing_positions and is_repeated():
+        statuses = await jobs.status_many(existing_positions)
+        failed_positions = [
+            existing_positions[item.id]
+            for item in statuses
+            if item.status in BAD and item.id in existing_positions
+        ]
+        resubmissions = [
+            replace(requests[position], on_conflict="replace") for position in failed_positions
+        ]
         ids = [*ids]
-        for place, job_id in zip(places, await submit_all(transport, again), strict=True):
-            ids[place] = job_id
+        for position, job_id in zip(
+            failed_positions, await submit_all(transport, resubmissions), strict=True
+        ):
+            ids[position] = job_id
     keys = (request.unique_key for request in requests)
     claim(jobs.cancel_many, zip(ids, keys, strict=True))
     return ids

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 __all__ = ["Client", "DeadLetters", "Jobs", "Workers"]
 
 # Modules of `resources` that are not named like the attribute.
-_HOME = {
+_RESOURCE_MODULES = {
     "channels": "alerts",
     "events": "workflow_events",
     "forecasts": "forecast",
@@ -155,7 +155,7 @@ class Client:
             kind = Client.__annotations__.get(name)
             if kind is None:
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-            home = import_module(f".resources.{_HOME.get(name, name)}", __package__)
+            home = import_module(f".resources.{_RESOURCE_MODULES.get(name, name)}", __package__)
             made = getattr(home, kind)(
                 self if name in ("templates", "messages") else self.transport
             )
@@ -233,14 +233,14 @@ class Client:
 
     async def transfer_leadership(self, to: str | None = None) -> dict[str, Any]:
         """Transfers leadership to the node `to`, or to the most up-to-date follower."""
-        answer = await self.transport.json(
+        response = await self.transport.json(
             "POST",
             "/v1/cluster/transfer",
             TransferRequest(to),
             replayable=False,
             answer_seconds=30.0,
         )
-        return dict(answer or {})
+        return dict(response or {})
 
     async def switch_over(self, region: str, timeout_seconds: float = 60.0) -> dict[str, Any]:
         """Makes the standby `region` the primary without loss, and returns the cluster's status.

@@ -37,7 +37,7 @@ def _plain_datetime(value: datetime) -> datetime:
 
 # msgspec supports these types, but not their subclasses. The conversion uses the base type's
 # method, because an overridden method may return another subclass.
-_PLAIN: tuple[tuple[type, Callable[[Any], Any]], ...] = (
+_BASE_TYPE_CONVERTERS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (str, str.__str__),
     (int, int.__int__),
     (float, float.__float__),
@@ -51,7 +51,7 @@ _PLAIN: tuple[tuple[type, Callable[[Any], Any]], ...] = (
 
 
 # Module -> name prefixes of the types that `str` converts without loss. Secret types are excluded.
-_TEXTS = {
+_STRING_LIKE_TYPES = {
     "ipaddress": ("IPv4", "IPv6"),
     "pydantic.networks": ("",),
     "pydantic_core._pydantic_core": ("Url", "MultiHostUrl"),
@@ -62,18 +62,18 @@ _TEXTS = {
 def to_plain(value: Any) -> Any:
     """Converts a value to a type that msgspec can encode. Raises TypeError if there is none."""
     kind = type(value)  # A lazy proxy would fool `isinstance`.
-    for plain_kind, plain in _PLAIN:
-        if issubclass(kind, plain_kind):
-            return plain(value)
+    for base_type, convert in _BASE_TYPE_CONVERTERS:
+        if issubclass(kind, base_type):
+            return convert(value)
     dump = getattr(value, "model_dump", None)
     if dump is not None:
         plain_fields = dump(mode="json")
         if STARS in msgspec.json.encode(plain_fields):
-            _warn_of_stars(kind.__name__)
+            _warn_of_masked_secret(kind.__name__)
         return plain_fields
     if isinstance(value, Mapping):  # a form, a query, headers
         return dict(value)
-    if isinstance(value, PurePath) or _is_text(kind):
+    if isinstance(value, PurePath) or _is_string_like(kind):
         return str(value)
     django = sys.modules.get("django.utils.functional")
     if django is not None and isinstance(value, django.Promise):  # of gettext_lazy
@@ -84,7 +84,7 @@ def to_plain(value: Any) -> Any:
 
 
 @cache
-def _warn_of_stars(model: str) -> None:
+def _warn_of_masked_secret(model: str) -> None:
     logger.warning(
         "%s has a SecretStr, which pydantic serialises as asterisks, so the task will "
         "not receive its value. Add a field_serializer, or let the task look the secret "
@@ -93,9 +93,9 @@ def _warn_of_stars(model: str) -> None:
     )
 
 
-def _is_text(kind: type) -> bool:
+def _is_string_like(kind: type) -> bool:
     """Returns whether values of `kind` can be converted to a string and back without loss."""
-    return kind.__name__.startswith(_TEXTS.get(kind.__module__, ()))
+    return kind.__name__.startswith(_STRING_LIKE_TYPES.get(kind.__module__, ()))
 
 
 def is_pydantic_model(annotation: Any) -> bool:
@@ -135,12 +135,14 @@ def pydantic_reader(annotation: Any) -> Callable[[bytes], Any]:
     import pydantic
 
     adapter = pydantic.TypeAdapter[Any](annotation)
-    has_names = "by_name" in inspect.signature(adapter.validate_json).parameters  # from 2.11 on
-    names: dict[str, Any] = {"by_alias": True, "by_name": True} if has_names else {}
+    supports_by_name = (
+        "by_name" in inspect.signature(adapter.validate_json).parameters
+    )  # from 2.11 on
+    options: dict[str, Any] = {"by_alias": True, "by_name": True} if supports_by_name else {}
 
     def read(raw: bytes) -> Any:
         try:
-            return adapter.validate_json(raw, **names)
+            return adapter.validate_json(raw, **options)
         except pydantic.ValidationError as error:
             raise ModelError(error) from error
 
@@ -151,7 +153,7 @@ def from_plain(kind: type, value: Any) -> Any:
     """Converts parsed JSON to `kind`. Returns other values unchanged, for msgspec to reject."""
     if is_pydantic_model(kind):
         return pydantic_reader(kind)(msgspec.json.encode(value))
-    if isinstance(value, str) and (issubclass(kind, PurePath) or _is_text(kind)):
+    if isinstance(value, str) and (issubclass(kind, PurePath) or _is_string_like(kind)):
         return kind(value)
     return value
 
@@ -161,5 +163,5 @@ def decoding_error_text(error: Exception) -> str:
     text, cause = str(error), error if isinstance(error, ModelError) else error.__cause__
     if not isinstance(cause, ModelError):
         return text
-    found = _PATH.search(text)
-    return f"{cause} - at `{found[1] if found else '$'}{cause.place}`"
+    match = _PATH.search(text)
+    return f"{cause} - at `{match[1] if match else '$'}{cause.place}`"

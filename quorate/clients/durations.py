@@ -39,10 +39,10 @@ def pause_seconds(value: Duration) -> float:
     try:
         return signed_seconds(value)
     except ValueError:
-        found = retry_after_seconds(value) if isinstance(value, str) else None
-        if found is None:
+        seconds = retry_after_seconds(value) if isinstance(value, str) else None
+        if seconds is None:
             raise
-        return found
+        return seconds
 
 
 def to_rfc3339(value: datetime | str) -> str:

@@ -200,23 +200,23 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
 
     def _failure(self, message: str, error_type: str | None, attempt: int) -> JobFailed:
         is_exhausted = error_type == TooManyWaiting.__name__
-        kind = TooManyWaiting if is_exhausted else JobFailed
-        return kind(message, job_id=self.id, error_type=error_type, attempt=attempt)
+        error_class = TooManyWaiting if is_exhausted else JobFailed
+        return error_class(message, job_id=self.id, error_type=error_type, attempt=attempt)
 
     async def _wait(self, timeout: Duration | None) -> JobView:
         waiter = self.client.waiter
-        give_up_at = None if timeout is None else now() + to_seconds(timeout)
+        deadline = None if timeout is None else now() + to_seconds(timeout)
         poll_seconds, explanation = FIRST_POLL_SECONDS, ""
         while True:
-            left = WAIT_SECONDS if give_up_at is None else give_up_at - now()
+            remaining_seconds = WAIT_SECONDS if deadline is None else deadline - now()
             is_crowded = waiter.is_crowded
-            seconds = max(0.0, min(WAIT_SECONDS if is_crowded else poll_seconds, left))
+            seconds = max(0.0, min(WAIT_SECONDS if is_crowded else poll_seconds, remaining_seconds))
             view = await waiter.wait(self.id, seconds)
             if view.finished:
                 return view
             if view.reason == "no_worker" and seconds > 0 and not (explanation or is_crowded):
                 explanation = await self._explain_no_worker(view)
-            if give_up_at is not None and now() >= give_up_at:
+            if deadline is not None and now() >= deadline:
                 why = explanation or view.reason or ""
                 raise ResultTimeout(
                     f"the wait timed out, and job {self.id} is still "
@@ -228,15 +228,15 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         """Returns why no worker can take the job, and logs the reason once per queue and task.
         Returns "" if the cluster could not be asked, so that the caller asks again later."""
         try:
-            why = (await self.why()).explanation
+            explanation = (await self.why()).explanation
         except QuorateError as error:
-            if error.code != "not_found":  # Older nodes have no `why` route.
+            if error.code != "not_found":  # Older nodes have no `explanation` route.
                 logger.debug("cannot find out why job %s waits: %s", self.id, error)
                 return ""
-            why = f"no worker serves queue {view.queue} and runs {view.name}"
+            explanation = f"no worker serves queue {view.queue} and runs {view.name}"
         if self.client.waiter.is_first_warning(view.queue, view.name):
-            logger.warning("job %s (%s) waits: %s", self.id, view.name, why)
-        return why
+            logger.warning("job %s (%s) waits: %s", self.id, view.name, explanation)
+        return explanation
 
     async def result(self, timeout: Duration | None = None) -> R:
         """Waits for the job and returns its task's return value.

@@ -138,9 +138,9 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         """Returns the request without its cache key, for a job that the cluster itself starts."""
         if self.on_conflict != "cache":
             return self
-        plain = replace(self, unique_key=None, unique_ttl_seconds=None, on_conflict=None)
-        vars(plain).update(vars(self))
-        return plain
+        uncached = replace(self, unique_key=None, unique_ttl_seconds=None, on_conflict=None)
+        vars(uncached).update(vars(self))
+        return uncached
 
     def to_json(self) -> bytes:
         """Returns the JSON text of this request."""
@@ -177,7 +177,7 @@ class HomogeneousBatch(Sequence[JobRequest]):
 
     def texts(self) -> Sequence[bytes]:
         """Returns the batch in encoded form, ready to send."""
-        (common,) = _as_sent((self._common,))
+        (common,) = _with_caller_defaults((self._common,))
         if common.logical_time is not None:
             return [as_data(text) for text in HomogeneousTexts(common, self._payload_texts)]
         return HomogeneousTexts(common, self._payload_texts)
@@ -191,7 +191,7 @@ class HomogeneousTexts(Sequence[bytes]):
         self._common = common
         self._payload_texts = payload_texts
         name = b'{"name":' + _encoder.encode(common.name)
-        self._before, self._after = name + b',"payload":', common.to_json()[len(name) :]
+        self._prefix, self._suffix = name + b',"payload":', common.to_json()[len(name) :]
 
     def __len__(self) -> int:
         return len(self._payload_texts)
@@ -203,24 +203,24 @@ class HomogeneousTexts(Sequence[bytes]):
     def __getitem__(self, place: int | slice) -> bytes | HomogeneousTexts:
         if isinstance(place, slice):
             return HomogeneousTexts(self._common, self._payload_texts[place])
-        return self._before + self._payload_texts[place] + self._after
+        return self._prefix + self._payload_texts[place] + self._suffix
 
     def __iter__(self) -> Iterator[bytes]:
-        before, after = self._before, self._after
-        return iter([before + payload + after for payload in self._payload_texts])
+        prefix, suffix = self._prefix, self._suffix
+        return iter([prefix + payload + suffix for payload in self._payload_texts])
 
     @property
     def size(self) -> int:
         """The total size in bytes of the jobs when each is encoded separately."""
-        own = len(self._before) + len(self._after)
-        return sum(map(len, self._payload_texts)) + own * len(self)
+        overhead_bytes = len(self._prefix) + len(self._suffix)
+        return sum(map(len, self._payload_texts)) + overhead_bytes * len(self)
 
     def together(self) -> bytes | None:
         """Returns the compact body for the whole batch, or None if it exceeds the nodes' limits."""
         common, payloads = self._common.to_json(), b",".join(self._payload_texts)
         text = b'%b%b,"payloads":[%b]}' % (COMPACT_BATCH_PREFIX, common, payloads)
-        is_short = len(common) <= COMMON_BYTES_MAX and len(text) <= COMPACT_BATCH_BYTES_MAX
-        return text if is_short else None
+        fits_limits = len(common) <= COMMON_BYTES_MAX and len(text) <= COMPACT_BATCH_BYTES_MAX
+        return text if fits_limits else None
 
 
 def size_of(texts: Sequence[bytes]) -> int:
@@ -233,15 +233,15 @@ def texts_of(requests: Iterable[JobRequest]) -> Sequence[bytes]:
     if isinstance(requests, HomogeneousBatch):
         return requests.texts()
     requests = [*requests]
-    _refuse_more_than_payloads(requests)
-    texts = [*map(_encoder.encode, _as_sent(requests))]
+    _reject_trailing_json(requests)
+    texts = [*map(_encoder.encode, _with_caller_defaults(requests))]
     return texts if CURRENT.get(None) is None else [*map(as_data, texts)]
 
 
-def _refuse_more_than_payloads(requests: Sequence[JobRequest]) -> None:
+def _reject_trailing_json(requests: Sequence[JobRequest]) -> None:
     """Rejects a `msgspec.Raw` payload that holds more than one JSON value, because it could inject
     options or jobs. Other invalid JSON is left to the node, which refuses only that job."""
-    for place, request in enumerate(requests):
+    for index, request in enumerate(requests):
         if type(request.payload) is not msgspec.Raw:
             continue
         try:
@@ -251,12 +251,12 @@ def _refuse_more_than_payloads(requests: Sequence[JobRequest]) -> None:
         except msgspec.DecodeError as error:
             if "trailing characters" in str(error):
                 message = (
-                    f"job {place}: the payload is more than one JSON value, so none was submitted"
+                    f"job {index}: the payload is more than one JSON value, so none was submitted"
                 )
                 raise ValidationError(message, pointer="/payload") from None
 
 
-def _as_sent(requests: Iterable[JobRequest]) -> Iterable[JobRequest]:
+def _with_caller_defaults(requests: Iterable[JobRequest]) -> Iterable[JobRequest]:
     """Adds the defaults that depend on the caller: top priority if needed, the logical time, and
     the trace context."""
     if CURRENT.get(None) is not None:
@@ -283,7 +283,7 @@ _check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
 _encoder = msgspec.json.Encoder(enc_hook=to_plain)
 
 # Python option -> (field on the wire, conversion)
-_PLAIN = (
+_PASS_THROUGH_OPTIONS = (
     "queue", "priority", "max_retries", "on_conflict", "keys", "costs", "resources", "requires",
     "avoids", "prefers", "description", "metadata",
 )  # fmt: skip
@@ -295,7 +295,7 @@ SECONDS = {
     "queue_timeout": "queue_timeout_seconds",
     "key_ttl": "unique_ttl_seconds",
 }
-_INSTANTS = ("run_at", "expires_at")
+_TIMESTAMP_OPTIONS = ("run_at", "expires_at")
 _HINTS = {
     "cache": " here: only jobs that your code submits are cached",
     "outbox": ": give it to submit or submit_many of a task or an application",
@@ -312,11 +312,11 @@ def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
     for name, value in options.items():
         if value is None or (name == "release" and value in (ANY, SAME)):
             continue
-        if name in _PLAIN:
+        if name in _PASS_THROUGH_OPTIONS:
             fields[name] = dict(value) if isinstance(value, Mapping) else value
         elif name in SECONDS:
             fields[SECONDS[name]] = to_seconds(value)
-        elif name in _INSTANTS:
+        elif name in _TIMESTAMP_OPTIONS:
             fields[name] = to_rfc3339(value)
         elif name == "key":
             fields["unique_key"] = value
@@ -325,9 +325,9 @@ def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
                 raise TypeError(f"{name} takes a list of strings: write [{value!r}]")
             fields[name] = list(value)
         elif name == "depends_on":
-            fields["depends_on"] = _ids(value)
+            fields["depends_on"] = _dependency_ids(value)
         elif name in ("on_success", "on_failure"):
-            fields[name] = _successor(name, value)
+            fields[name] = _follow_up_request(name, value)
         elif name == "retry":
             fields["retry"] = {"strategy": value} if isinstance(value, str) else value
         else:
@@ -335,17 +335,17 @@ def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _ids(value: Any) -> list[str]:
-    several = [value] if isinstance(value, str) or hasattr(value, "id") else value
+def _dependency_ids(value: Any) -> list[str]:
+    dependencies = [value] if isinstance(value, str) or hasattr(value, "id") else value
     try:
-        return [each if isinstance(each, str) else str(each.id) for each in several]
+        return [each if isinstance(each, str) else str(each.id) for each in dependencies]
     except (AttributeError, TypeError):
         raise TypeError(
             f"depends_on takes handles of jobs or their ids as strings, not {value!r}"
         ) from None
 
 
-def _successor(name: str, value: Any) -> JobRequest:
+def _follow_up_request(name: str, value: Any) -> JobRequest:
     if isinstance(value, str):
         return JobRequest(name=value)
     try:
@@ -358,10 +358,10 @@ def _successor(name: str, value: Any) -> JobRequest:
         ) from None
     if not isinstance(request, JobRequest):
         raise TypeError(f"the option {name} takes a task, task.job(payload) or the name of a task")
-    return _with_object(name, request._uncached())
+    return _with_object_payload(name, request._uncached())
 
 
-def _with_object(name: str, request: JobRequest) -> JobRequest:
+def _with_object_payload(name: str, request: JobRequest) -> JobRequest:
     """Wraps a follow-up job's non-object payload in an object, under its parameter's name, so that
     the cluster can add the field `job`."""
     if request.payload is msgspec.UNSET or payloads.encode(request.payload).lstrip()[:1] == b"{":
@@ -382,7 +382,7 @@ def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobReque
     the payload cannot be encoded as JSON."""
     if "cache" in options:
         others = {option: value for option, value in options.items() if option != "cache"}
-        return _cached(job_request(name, payload, others), cache_seconds(options["cache"]))
+        return _with_cache_key(job_request(name, payload, others), cache_seconds(options["cache"]))
     release = ""
     if "release" in options:
         release = resolve_release(options["release"] or ANY, name)
@@ -403,7 +403,7 @@ def cache_seconds(value: Duration | None) -> float:
     return seconds
 
 
-def _cached(request: JobRequest, seconds: float) -> JobRequest:
+def _with_cache_key(request: JobRequest, seconds: float) -> JobRequest:
     """Makes the cluster reuse the job's result for `seconds`, by setting the request's unique key
     options. Without a key of its own, the request gets a hash of its payload, queue, release and
     cache duration."""

@@ -42,9 +42,9 @@ _REFERENCE = re.compile(
     rb'\{\s*"\$stored"\s*:\s*("(?:[^"\\]|\\.)*")\s*,\s*"bytes"\s*:\s*([0-9]{1,12})\s*\}'
 )
 _FIELD = re.compile(rb'(?<!\\)"\$stored"\s*:')
-_PATTERN = frozenset("*?[")
+_GLOB_CHARACTERS = frozenset("*?[")
 # Errors that a retry does not fix.
-_LASTING = (
+_PERMANENT_ERRORS = (
     FileNotFoundError,
     FileExistsError,
     NotADirectoryError,
@@ -54,7 +54,7 @@ _LASTING = (
     ValueError,
 )
 # Permanent errors of botocore, by name because botocore is optional.
-_LASTING_NAMES = {"NoCredentialsError", "PartialCredentialsError", "ProfileNotFound"}
+_PERMANENT_ERROR_NAMES = {"NoCredentialsError", "PartialCredentialsError", "ProfileNotFound"}
 
 
 class OutputMissing(NonRetryable):
@@ -87,25 +87,25 @@ class LargeOutputs:
         self.address = address
         # References must not reveal credentials.
         self._public_address = without_credentials(address).rstrip("/")
-        self._opened: tuple[Any, str] | None = None
-        self._proven: tuple[Any, str] | None = None  # the last one that has worked
+        self._connection: tuple[Any, str] | None = None
+        self._verified_connection: tuple[Any, str] | None = None  # the last one that has worked
         self._opening = threading.Lock()
 
     async def load(self, output: Any, *, is_needed: bool = False) -> Any:
         """Returns a job's output with each reference replaced by the stored value. If no store is
         configured, returns the output unchanged, or raises OutputElsewhere if `is_needed`."""
-        if not (self.address or is_needed) or not _may_refer(output):
+        if not (self.address or is_needed) or not _may_have_reference(output):
             return output
-        return await call_blocking(lambda: self._loaded(output))
+        return await call_blocking(lambda: self._resolve_references(output))
 
-    def _loaded(self, value: Any) -> Any:
+    def _resolve_references(self, value: Any) -> Any:
         if isinstance(value, list):
-            return [self._loaded(inner) for inner in value]
+            return [self._resolve_references(inner) for inner in value]
         if not isinstance(value, dict):
             return value
         if STORED in value:
             return decode_large(msgspec.json.decode, self.fill(msgspec.json.encode(value)))
-        return {name: self._loaded(inner) for name, inner in value.items()}
+        return {name: self._resolve_references(inner) for name, inner in value.items()}
 
     def fill(self, text: bytes) -> bytes:
         """Replaces each reference in JSON text with the stored value.
@@ -113,8 +113,8 @@ class LargeOutputs:
         Raises OutputRefused, OutputMissing, OutputElsewhere, or Unavailable if the store does not
         respond.
         """
-        found = list(_REFERENCE.finditer(text))
-        addresses = [*map(_address, found)]
+        references = list(_REFERENCE.finditer(text))
+        addresses = [*map(_address, references)]
         if not self.address:
             for address in addresses:
                 if FILE_NAME.fullmatch(address.rpartition("/")[2]):
@@ -123,14 +123,16 @@ class LargeOutputs:
                         "the same address as on the worker that wrote it"
                     )
             return text
-        if len(found) != len(_FIELD.findall(text)):
+        if len(references) != len(_FIELD.findall(text)):
             raise OutputRefused(
                 f'the JSON field "{STORED}" is reserved for references to large outputs, which '
                 f'have the form {{"{STORED}": ADDRESS, "bytes": NUMBER}}. If the field is your '
                 "own data, rename it"
             )
-        names = [self._name(address) for address in addresses]  # Validate all before reading any.
-        sizes = [int(each[2]) for each in found]
+        names = [
+            self._validated_file_name(address) for address in addresses
+        ]  # Validate all before reading any.
+        sizes = [int(reference[2]) for reference in references]
         if sum(sizes) > STORED_BYTES_MAX:
             raise OutputRefused(
                 f"this value refers to large outputs of {sum(sizes)} bytes in total, but at most "
@@ -140,19 +142,19 @@ class LargeOutputs:
         for name, size in zip(names, sizes, strict=True):
             if name not in outputs:
                 outputs[name] = self._read(name)
-            if (found_bytes := len(outputs[name])) != size:
+            if (actual_bytes := len(outputs[name])) != size:
                 raise OutputMissing(
                     f"the large output is damaged: {self._public_address}/{name} has "
-                    f"{found_bytes} bytes, "
+                    f"{actual_bytes} bytes, "
                     f"and not the {size} that its reference names"
                 )
-        parts, at = list[bytes](), 0
-        for each, name in zip(found, names, strict=True):
-            parts += text[at : each.start()], outputs[name]
-            at = each.end()
-        return b"".join([*parts, text[at:]])
+        parts, offset = list[bytes](), 0
+        for reference, name in zip(references, names, strict=True):
+            parts += text[offset : reference.start()], outputs[name]
+            offset = reference.end()
+        return b"".join([*parts, text[offset:]])
 
-    def _name(self, address: str) -> str:
+    def _validated_file_name(self, address: str) -> str:
         folder, _, name = address.rpartition("/")
         if folder != self._public_address or not FILE_NAME.fullmatch(name):
             raise OutputRefused(
@@ -163,20 +165,22 @@ class LargeOutputs:
         return name
 
     def _read(self, name: str) -> bytes:
-        where = f"{self._public_address}/{name}"
+        url = f"{self._public_address}/{name}"
         try:
-            return self._ask(lambda files, root: bytes(files.cat_file(f"{root}/{name}")))
+            return self._with_file_system(
+                lambda file_system, root: bytes(file_system.cat_file(f"{root}/{name}"))
+            )
         except FileNotFoundError:
-            wrote = name.partition("-")[0]
-            if wrote == "0":
-                message = f"the large payload {where} is gone: submit it again"
+            writer_job_id = name.partition("-")[0]
+            if writer_job_id == "0":
+                message = f"the large payload {url} is gone: submit it again"
                 raise OutputMissing(message) from None
             raise OutputMissing(
-                f"the large output {where} is gone: job {wrote}, which returned it, has to run "
-                "again"
+                f"the large output {url} is gone: job {writer_job_id}, which returned it, has to "
+                "run again"
             ) from None
         except Exception as error:  # Each storage library has its own exceptions.
-            raise _store_error(f"the large output {where} cannot be read", error) from error
+            raise _store_error(f"the large output {url} cannot be read", error) from error
 
     def put(self, job_id: int, attempt: int, output: bytes, mark: str = "") -> bytes:
         """Stores an output durably and returns its reference. `mark` identifies the cluster in the
@@ -205,7 +209,9 @@ class LargeOutputs:
 
     def _write(self, name: str, content: bytes) -> None:
         try:
-            self._ask(lambda files, root: _write_atomically(files, root, name, content))
+            self._with_file_system(
+                lambda file_system, root: _write_atomically(file_system, root, name, content)
+            )
         except Exception as error:
             raise _store_error(
                 f"large outputs cannot be written to {self._public_address}", error
@@ -240,12 +246,12 @@ class LargeOutputs:
         name = f"probe-{secrets.token_hex(16)}"
         self._write(name, b"")
         with suppress(Exception):  # Permission to delete is optional.
-            self._ask(lambda files, root: files.rm_file(f"{root}/{name}"))
+            self._with_file_system(lambda file_system, root: file_system.rm_file(f"{root}/{name}"))
 
     def names(self) -> Iterator[str]:
         """Yields the names of all files in the store. Raises Unavailable or QuorateError."""
         try:
-            yield from self._ask(_names_in)
+            yield from self._with_file_system(_names_in)
         except FileNotFoundError:  # nothing was written so far
             return
         except Exception as error:
@@ -256,62 +262,64 @@ class LargeOutputs:
     def remove(self, names: Sequence[str]) -> int:
         """Deletes files and returns how many are gone. Raises if none could be deleted."""
         with suppress(Exception):  # On failure, delete the files one by one.
-            self._ask(lambda files, root: _remove_all(files, root, names))
+            self._with_file_system(lambda file_system, root: _remove_all(file_system, root, names))
             return len(names)
-        removed, trouble = 0, None
+        removed, last_error = 0, None
         for name in names:
             try:
-                self._ask(partial(_remove, name=name))
+                self._with_file_system(partial(_remove, name=name))
             except FileNotFoundError:  # it is gone all the same
                 removed += 1
             except Exception as error:
-                trouble = error
+                last_error = error
             else:
                 removed += 1
-        if trouble is not None and not removed:
+        if last_error is not None and not removed:
             raise _store_error(
                 "the store of large outputs cannot be cleaned up: nothing can be removed from "
                 f"{self._public_address}",
-                trouble,
-            ) from trouble
+                last_error,
+            ) from last_error
         return removed
 
-    def _ask(self, work: Callable[[Any, str], T]) -> T:
+    def _with_file_system(self, work: Callable[[Any, str], T]) -> T:
         """Calls `work(file_system, root)`. If it fails on a cached connection, retries once with a
         new connection."""
-        kept, is_broken = self._opened, False
-        if kept is not None and kept is self._proven:
+        cached, is_broken = self._connection, False
+        if cached is not None and cached is self._verified_connection:
             try:
-                return work(*kept)
+                return work(*cached)
             except Exception:
                 is_broken = True
         # Connecting and the first call take half a second of CPU, so only one thread does them.
         with self._opening:
             # Another thread may have tested it.
-            works = kept is not None and kept is self._proven and not is_broken
-            if is_first := self._opened is kept and not works:
+            is_verified = (
+                cached is not None and cached is self._verified_connection and not is_broken
+            )
+            if is_first := self._connection is cached and not is_verified:
                 import fsspec
 
-                files, root = fsspec.url_to_fs(self.address, skip_instance_cache=True)
-                self._opened = files, root.rstrip("/")
-            opened = self._opened
-            assert opened is not None
+                file_system, root = fsspec.url_to_fs(self.address, skip_instance_cache=True)
+                self._connection = file_system, root.rstrip("/")
+            connection = self._connection
+            assert connection is not None
             if is_first:
-                found = work(*opened)
-                self._proven = opened
-                return found
-        found = work(*opened)
-        if opened is self._opened:  # and not one that was replaced meanwhile
-            self._proven = opened
-        return found
+                result = work(*connection)
+                self._verified_connection = connection
+                return result
+        result = work(*connection)
+        if connection is self._connection:  # and not one that was replaced meanwhile
+            self._verified_connection = connection
+        return result
 
 
 def files_in(text: bytes) -> list[str]:
     """Returns the ids of all files that the JSON text references."""
-    found = (
+    matches = (
         FILE_NAME.fullmatch(_address(each).rpartition("/")[2]) for each in _REFERENCE.finditer(text)
     )
-    return [name[3] for name in found if name is not None]
+    return [match[3] for match in matches if match is not None]
 
 
 def _address(reference: re.Match[bytes]) -> str:
@@ -319,49 +327,49 @@ def _address(reference: re.Match[bytes]) -> str:
     return address
 
 
-def _names_in(files: Any, root: str) -> Iterable[str]:
+def _names_in(file_system: Any, root: str) -> Iterable[str]:
     """Lists the file names in the store. Local folders and S3 are listed lazily, because there may
     be a million files. For other stores, fsspec's listing cache is cleared, as it would go
     stale."""
     from fsspec.implementations.local import LocalFileSystem
 
-    if isinstance(files, LocalFileSystem):
+    if isinstance(file_system, LocalFileSystem):
         return (each.name for each in os.scandir(root))
-    if hasattr(files, "call_s3"):
-        return _names_in_bucket(files, root)
-    files.invalidate_cache(root)
-    paths = files.ls(root, detail=False)
-    files.invalidate_cache(root)
+    if hasattr(file_system, "call_s3"):
+        return _names_in_bucket(file_system, root)
+    file_system.invalidate_cache(root)
+    paths = file_system.ls(root, detail=False)
+    file_system.invalidate_cache(root)
     return [path.rpartition("/")[2] for path in paths]
 
 
-def _names_in_bucket(files: Any, root: str) -> Iterator[str]:
-    bucket, key, _ = files.split_path(root)
+def _names_in_bucket(file_system: Any, root: str) -> Iterator[str]:
+    bucket, key, _ = file_system.split_path(root)
     folder = f"{key}/" if key else ""
-    asked = {"Bucket": bucket, "Prefix": folder, "Delimiter": "/"}
+    params = {"Bucket": bucket, "Prefix": folder, "Delimiter": "/"}
     while True:
-        page = files.call_s3("list_objects_v2", **asked)
+        page = file_system.call_s3("list_objects_v2", **params)
         yield from (each["Key"].removeprefix(folder) for each in page.get("Contents", ()))
         if not page.get("IsTruncated"):
             return
-        asked["ContinuationToken"] = page["NextContinuationToken"]
+        params["ContinuationToken"] = page["NextContinuationToken"]
 
 
-def _remove(files: Any, root: str, name: str) -> None:
-    files.rm_file(f"{root}/{name}")
+def _remove(file_system: Any, root: str, name: str) -> None:
+    file_system.rm_file(f"{root}/{name}")
 
 
-def _remove_all(files: Any, root: str, names: Sequence[str]) -> None:
+def _remove_all(file_system: Any, root: str, names: Sequence[str]) -> None:
     """Deletes files with one bulk call."""
-    if not _PATTERN.isdisjoint(root):
+    if not _GLOB_CHARACTERS.isdisjoint(root):
         raise NotImplementedError(
             "the large outputs cannot be deleted in bulk, because the folder's name would be "
             "read as a glob pattern"
         )
-    files.rm([f"{root}/{name}" for name in names])
+    file_system.rm([f"{root}/{name}" for name in names])
 
 
-def _may_refer(output: Any) -> bool:
+def _may_have_reference(output: Any) -> bool:
     """Returns whether `output` may contain a reference. Encoding is the fastest way to search."""
     if not isinstance(output, dict | list):
         return False
@@ -371,30 +379,32 @@ def _may_refer(output: Any) -> bool:
         return True
 
 
-def _write_atomically(files: Any, root: str, name: str, content: bytes) -> None:
+def _write_atomically(file_system: Any, root: str, name: str, content: bytes) -> None:
     """Writes a file atomically, through a temporary name on file systems. Creates no buckets."""
     from fsspec.implementations.local import LocalFileSystem
 
     path = f"{root}/{name}"
-    if isinstance(files, LocalFileSystem):
+    if isinstance(file_system, LocalFileSystem):
         make_folder(Path(root))
-        with NewFile(Path(path)) as new:
-            new.file.write(content)
-            new.publish()
+        with NewFile(Path(path)) as new_file:
+            new_file.file.write(content)
+            new_file.publish()
     elif path.startswith("/"):
-        files.makedirs(root, exist_ok=True)
-        files.pipe_file(f"{path}.part", content)
-        files.mv(f"{path}.part", path)
+        file_system.makedirs(root, exist_ok=True)
+        file_system.pipe_file(f"{path}.part", content)
+        file_system.mv(f"{path}.part", path)
     else:
-        files.pipe_file(path, content)
+        file_system.pipe_file(path, content)
 
 
 def _store_error(what: str, error: Exception) -> QuorateError:
     """Wraps a storage error as permanent or temporary. Avoids `repr`, which can reveal headers."""
-    lasts = isinstance(error, _LASTING) or type(error).__name__ in _LASTING_NAMES
-    kind = QuorateError if lasts else Unavailable
+    is_permanent = (
+        isinstance(error, _PERMANENT_ERRORS) or type(error).__name__ in _PERMANENT_ERROR_NAMES
+    )
+    error_class = QuorateError if is_permanent else Unavailable
     hint = f": {EXTRA}" if isinstance(error, ImportError) else ""
-    return kind(f"{what}: {without_credentials(str(error)) or type(error).__name__}{hint}")
+    return error_class(f"{what}: {without_credentials(str(error)) or type(error).__name__}{hint}")
 
 
 # -- large value file names ------------------------------------------------------------------------
@@ -409,7 +419,7 @@ def _store_error(what: str, error: Exception) -> QuorateError:
 
 ID_DIGITS = 32
 FILE_NAME = re.compile(r"([0-9]{1,18})-([0-9]{1,18})-([0-9a-f]{32})\.json")
-_ANY = re.compile(r"([0-9]{1,18})-([0-9]{1,18})-([0-9a-f]{32})\.(json|json\.part|used)")
+_ANY_FILE_NAME = re.compile(r"([0-9]{1,18})-([0-9]{1,18})-([0-9a-f]{32})\.(json|json\.part|used)")
 
 
 class StoredName(NamedTuple):
@@ -440,8 +450,8 @@ def used_name(job_id: int, file_id: str) -> str:
 
 def parse_file_name(name: str) -> StoredName | None:
     """Parses a file name, including that of a partial file. Returns None for an unrelated file."""
-    found = _ANY.fullmatch(name)
-    if found is None:
+    match = _ANY_FILE_NAME.fullmatch(name)
+    if match is None:
         return None
-    job, second, file_id, kind = int(found[1]), int(found[2]), found[3], found[4]
-    return StoredName(file_id, job, 0 if job else second, kind == "used")
+    job, attempt_or_time, file_id, kind = int(match[1]), int(match[2]), match[3], match[4]
+    return StoredName(file_id, job, 0 if job else attempt_or_time, kind == "used")

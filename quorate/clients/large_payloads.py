@@ -57,31 +57,38 @@ class LargePayloads:
     def __init__(self, transport: Transport, outputs: LargeOutputs) -> None:
         self._transport = transport
         self._outputs = outputs
-        self._known: _CachedStoreInfo | None = None
+        self._cached_info: _CachedStoreInfo | None = None
 
     async def offload(self, requests: Sequence[JobRequest]) -> Sequence[JobRequest]:
         """Returns the requests with oversized payloads replaced by references. Raises Unavailable
         if the store does not respond."""
         if not self._outputs.address or not any(map(_is_large, requests)):
             return requests
-        known = await self._ask()
-        if known is None:
+        store_info = await self._store_info()
+        if store_info is None:
             return requests
         if len(requests) == 1:
-            return [await self._smaller(requests[0], known)]
+            return [await self._offload_request(requests[0], store_info)]
         await on_loop()
-        found = list[JobRequest]()
+        offloaded = list[JobRequest]()
         for start in range(0, len(requests), AT_ONCE):
-            some = (self._smaller(each, known) for each in requests[start : start + AT_ONCE])
-            found += await asyncio.gather(*some)
-        return found
+            batch = (
+                self._offload_request(each, store_info)
+                for each in requests[start : start + AT_ONCE]
+            )
+            offloaded += await asyncio.gather(*batch)
+        return offloaded
 
     async def steps(self, steps: Sequence[Mapping[str, Any]]) -> Sequence[Mapping[str, Any]]:
         """Returns workflow steps with oversized payloads replaced by references."""
         if not self._outputs.address or len(payloads.encode(steps)) <= ASKED_BYTES_MIN:
             return steps
-        known = await self._ask()
-        return steps if known is None else [await self._smaller_step(each, known) for each in steps]
+        store_info = await self._store_info()
+        return (
+            steps
+            if store_info is None
+            else [await self._offload_step(each, store_info) for each in steps]
+        )
 
     async def mark_used(
         self,
@@ -93,76 +100,82 @@ class LargePayloads:
         jobs. A job id of None means that the job was refused."""
         if sent is before:
             return
-        marks = [
-            partial(self._outputs.mark_used, int(job_id), after.to_json())
-            for was, after, job_id in zip(before, sent, job_ids, strict=True)
-            if after is not was and job_id is not None
+        mark_calls = [
+            partial(self._outputs.mark_used, int(job_id), sent_request.to_json())
+            for original, sent_request, job_id in zip(before, sent, job_ids, strict=True)
+            if sent_request is not original and job_id is not None
         ]
-        if len(marks) == 1:
-            await call_blocking(marks[0])
+        if len(mark_calls) == 1:
+            await call_blocking(mark_calls[0])
             return
-        for start in range(0, len(marks), AT_ONCE):
+        for start in range(0, len(mark_calls), AT_ONCE):
             await on_loop()
-            await asyncio.gather(*map(call_blocking, marks[start : start + AT_ONCE]))
+            await asyncio.gather(*map(call_blocking, mark_calls[start : start + AT_ONCE]))
 
-    async def _ask(self) -> _CachedStoreInfo | None:
+    async def _store_info(self) -> _CachedStoreInfo | None:
         """Returns the cluster's store settings, or None if the nodes are too old to have any."""
-        if self._known is None or time.monotonic() - self._known.at > KNOWN_SECONDS:
+        if self._cached_info is None or time.monotonic() - self._cached_info.at > KNOWN_SECONDS:
             try:
-                answer = await self._transport.request("GET", "/v1/store")
+                response = await self._transport.request("GET", "/v1/store")
             except NotFound:
                 return None
-            self._known = _CachedStoreInfo(read(answer.body, StoreView), time.monotonic())
-        return self._known
+            self._cached_info = _CachedStoreInfo(read(response.body, StoreView), time.monotonic())
+        return self._cached_info
 
-    async def _smaller(
-        self, request: JobRequest, known: _CachedStoreInfo, *, is_later: bool = False
+    async def _offload_request(
+        self, request: JobRequest, store_info: _CachedStoreInfo, *, is_follow_up: bool = False
     ) -> JobRequest:
-        """Shrinks the payloads of a request and its follow-up jobs. `is_later` marks a follow-up
-        job, whose payload must stay an object because the cluster adds a field to it."""
+        """Shrinks the payloads of a request and its follow-up jobs. `is_follow_up` marks a
+        follow-up job, whose payload must stay an object because the cluster adds a field to it."""
         changes: dict[str, Any] = {}
-        if _size(request) > known.view.payload_max_bytes:
-            text = bytes(_text(request))
-            changes["payload"] = Raw(await self._cut(text, known, may_go=not is_later))
+        if _payload_size(request) > store_info.view.payload_max_bytes:
+            text = bytes(_payload_json(request))
+            changes["payload"] = Raw(
+                await self._offload_fields(text, store_info, may_go=not is_follow_up)
+            )
         for name in ("on_success", "on_failure"):
-            after = getattr(request, name)
-            if isinstance(after, JobRequest) and _is_large(after):
-                changes[name] = await self._smaller(after, known, is_later=True)
+            follow_up = getattr(request, name)
+            if isinstance(follow_up, JobRequest) and _is_large(follow_up):
+                changes[name] = await self._offload_request(
+                    follow_up, store_info, is_follow_up=True
+                )
         return replace(request, **changes) if changes else request
 
-    async def _smaller_step(
-        self, step: Mapping[str, Any], known: _CachedStoreInfo
+    async def _offload_step(
+        self, step: Mapping[str, Any], store_info: _CachedStoreInfo
     ) -> Mapping[str, Any]:
         if "workflow" in step:
-            inner = [await self._smaller_step(each, known) for each in step["workflow"]]
+            inner = [await self._offload_step(each, store_info) for each in step["workflow"]]
             return {**step, "workflow": inner}
         if "payload" not in step:
             return step
         text = payloads.encode(step["payload"])
-        if len(text) <= known.view.payload_max_bytes:
+        if len(text) <= store_info.view.payload_max_bytes:
             return step
-        return {**step, "payload": Raw(await self._cut(text, known, may_go=True))}
+        return {**step, "payload": Raw(await self._offload_fields(text, store_info, may_go=True))}
 
-    async def _cut(self, text: bytes, known: _CachedStoreInfo, *, may_go: bool) -> bytes:
+    async def _offload_fields(
+        self, text: bytes, store_info: _CachedStoreInfo, *, may_go: bool
+    ) -> bytes:
         """Replaces fields with references, largest first, until the payload fits. If that fails and
         `may_go` is set, stores the whole payload. Values that contain references stay inline,
         because references inside stored files are not resolved."""
-        bytes_max = known.view.payload_max_bytes
+        bytes_max = store_info.view.payload_max_bytes
         if text[:1] == b"{":
             fields = _fields_of(text)
             size = len(text)
-            for name in sorted(fields, key=lambda each: -_bytes(fields[each])):
+            for name in sorted(fields, key=lambda each: -_byte_count(fields[each])):
                 value = bytes(fields[name])
                 if size <= bytes_max or len(value) < FIELD_BYTES_MIN:
                     break
                 if _is_storable(value):
-                    fields[name] = Raw(await self._put(value, known))
+                    fields[name] = Raw(await self._put(value, store_info))
                     size -= len(value) - REFERENCE_BYTES
             if size <= bytes_max:
                 return marked(msgspec.json.encode(fields), mark_of(text))
-        return await self._put(text, known) if may_go and _is_storable(text) else text
+        return await self._put(text, store_info) if may_go and _is_storable(text) else text
 
-    async def _put(self, value: bytes, known: _CachedStoreInfo) -> bytes:
+    async def _put(self, value: bytes, store_info: _CachedStoreInfo) -> bytes:
         if len(value) > STORED_BYTES_MAX:
             message = (
                 f"the payload has {len(value)} bytes, but the store takes at most "
@@ -170,16 +183,16 @@ class LargePayloads:
             )
             raise PayloadTooLarge(message)
         write: Callable[[], bytes] = partial(
-            self._outputs.put_payload, known.now(), value, known.view.mark
+            self._outputs.put_payload, store_info.now(), value, store_info.view.mark
         )
         return await call_blocking(write)
 
 
-def _bytes(text: Raw) -> int:
+def _byte_count(text: Raw) -> int:
     return memoryview(text).nbytes
 
 
-def _text(request: JobRequest) -> Raw:
+def _payload_json(request: JobRequest) -> Raw:
     """Returns the payload as JSON. A hand-built request may hold an unencoded value."""
     payload: Any = request.payload
     if isinstance(payload, Raw):
@@ -187,15 +200,15 @@ def _text(request: JobRequest) -> Raw:
     return Raw(b"" if payload is UNSET else payloads.encode(payload))
 
 
-def _size(request: JobRequest) -> int:
-    return _bytes(_text(request))
+def _payload_size(request: JobRequest) -> int:
+    return _byte_count(_payload_json(request))
 
 
 def _is_large(request: JobRequest) -> bool:
     """Returns whether the payload of the request or of a follow-up job may be too large."""
-    after = (request.on_success, request.on_failure)
-    return _size(request) > ASKED_BYTES_MIN or any(
-        isinstance(each, JobRequest) and _is_large(each) for each in after
+    follow_ups = (request.on_success, request.on_failure)
+    return _payload_size(request) > ASKED_BYTES_MIN or any(
+        isinstance(each, JobRequest) and _is_large(each) for each in follow_ups
     )
 
 

@@ -41,9 +41,9 @@ class FilledPayload(bytes):
     by_name: dict[str, str]
 
     def __new__(cls, filled: bytes, stored: bytes, by_name: dict[str, str]) -> Self:
-        made = super().__new__(cls, filled)
-        made.stored, made.by_name = stored, by_name
-        return made
+        instance = super().__new__(cls, filled)
+        instance.stored, instance.by_name = stored, by_name
+        return instance
 
     @property
     def secrets(self) -> tuple[str, ...]:
@@ -87,10 +87,10 @@ def encode_homogeneous(values: Sequence[Any], read_all: Decoder) -> list[bytes] 
     error."""
     try:
         texts = [*map(_encoder.encode, values)]
-        together = b"[%b]" % b",".join(texts)
-        if together.find(b"null") >= 0:
+        json_array = b"[%b]" % b",".join(texts)
+        if json_array.find(b"null") >= 0:
             _refuse_not_finite(values)
-        return texts if len(read_all(together)) == len(texts) else None
+        return texts if len(read_all(json_array)) == len(texts) else None
     except (TypeError, ValueError, OverflowError, RecursionError, PayloadInvalid):
         return None
 
@@ -120,12 +120,12 @@ def _refuse_not_finite(value: Any) -> None:
 def decode_large(decode: Decoder, raw: bytes) -> Any:
     """Calls `decode(raw)` with garbage collection disabled. Collections would take three times as
     long as the decoding, during which no other thread can run."""
-    collects = gc.isenabled()
+    was_gc_enabled = gc.isenabled()
     gc.disable()
     try:
         return decode(raw)
     finally:
-        if collects:
+        if was_gc_enabled:
             gc.enable()
 
 

@@ -56,11 +56,13 @@ def read(raw: bytes, kind: type[T]) -> T:
     """Decodes the JSON `raw` as `kind`. Raises QuorateError if it does not match."""
     try:
         return msgspec.json.decode(raw, type=kind, strict=False)
-    except msgspec.ValidationError as first:
+    except msgspec.ValidationError as validation_error:
         # One job's number beyond a double (1e999) must not hide a whole page.
         try:
             return msgspec.convert(json.loads(raw), kind, strict=False)
         except (ValueError, RecursionError):
-            raise QuorateError(f"cannot read the node's answer: {first}") from first
+            raise QuorateError(
+                f"cannot read the node's answer: {validation_error}"
+            ) from validation_error
     except (msgspec.MsgspecError, RecursionError) as error:
         raise QuorateError(f"cannot read the node's answer: {error}") from error

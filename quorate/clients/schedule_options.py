@@ -93,8 +93,8 @@ class ScheduleChanges(WorkflowScheduleOptions, total=False):
 
 def trigger_fields(trigger: Trigger) -> dict[str, Any]:
     """Converts a cron expression, or a mapping with `schedule`, `every` or `at`, to API fields."""
-    given: Mapping[str, Any] = {"schedule": trigger} if isinstance(trigger, str) else trigger
-    return {_name(name): _value(name, value) for name, value in given.items()}
+    options: Mapping[str, Any] = {"schedule": trigger} if isinstance(trigger, str) else trigger
+    return {_field_name(name): _field_value(name, value) for name, value in options.items()}
 
 
 def schedule_fields(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -106,10 +106,10 @@ def change_fields(options: Mapping[str, Any]) -> dict[str, Any]:
     """Converts options to API fields. None is kept, and resets the field to its default."""
     fields: dict[str, Any] = {}
     for name, value in options.items():
-        if name not in _KNOWN:
+        if name not in _SCHEDULE_OPTIONS:
             fields.update(_job_fields(name, value))
         else:
-            fields[_name(name)] = None if value is None else _value(name, value)
+            fields[_field_name(name)] = None if value is None else _field_value(name, value)
     return fields
 
 
@@ -119,12 +119,12 @@ def _job_fields(name: str, value: Any) -> dict[str, Any]:
     return {SECONDS.get(name, name): None}
 
 
-def _name(option: str) -> str:
-    return _RENAMED.get(option, option)
+def _field_name(option: str) -> str:
+    return _FIELD_NAMES.get(option, option)
 
 
-def _value(option: str, value: Any) -> Any:
-    convert = _CONVERTED.get(option)
+def _field_value(option: str, value: Any) -> Any:
+    convert = _CONVERTERS.get(option)
     return value if convert is None else convert(value)
 
 
@@ -135,11 +135,11 @@ def _triggers(values: Sequence[Trigger]) -> list[dict[str, Any]]:
 
 
 def _timestamps(values: Sequence[Moment] | Moment) -> list[str]:
-    several = [values] if isinstance(values, (str, datetime)) else values
-    return [to_rfc3339(value) for value in several]
+    items = [values] if isinstance(values, (str, datetime)) else values
+    return [to_rfc3339(value) for value in items]
 
 
-def _edge(value: Any) -> Any:
+def _format_boundary(value: Any) -> Any:
     """Formats the start or end of a window or blackout for the API."""
     if isinstance(value, datetime):
         return to_rfc3339(value)
@@ -159,9 +159,9 @@ def _range(value: Any) -> dict[str, Any]:
     if isinstance(value, str):
         return _range_of_text(value)
     if isinstance(value, Mapping):
-        return {name: _edge(edge) for name, edge in value.items()}
+        return {name: _format_boundary(boundary) for name, boundary in value.items()}
     start, end = value
-    return {"from": _edge(start), "to": _edge(end)}
+    return {"from": _format_boundary(start), "to": _format_boundary(end)}
 
 
 def _range_of_text(text: str) -> dict[str, Any]:
@@ -181,25 +181,25 @@ def _range_of_text(text: str) -> dict[str, Any]:
     return {**window, "weekdays": days.split(",")} if days else window
 
 
-def _texts(values: Sequence[str]) -> list[str]:
+def _calendar_names(values: Sequence[str]) -> list[str]:
     if isinstance(values, str):
         raise TypeError(f"calendars takes a list of names, not one string: write [{values!r}]")
     return list(values)
 
 
-_RENAMED = {
+_FIELD_NAMES = {
     "every": "every_seconds",
     "except_": "except",
     "jitter": "jitter_seconds",
     "catchup_window": "catchup_window_seconds",
 }
-_CONVERTED: dict[str, Callable[[Any], Any]] = {
+_CONVERTERS: dict[str, Callable[[Any], Any]] = {
     "every": to_seconds,
     "anchor": to_rfc3339,
     "at": _timestamps,
     "any_of": _triggers,
     "except_": _triggers,
-    "calendars": _texts,
+    "calendars": _calendar_names,
     "windows": ranges,
     "blackouts": ranges,
     "start_at": to_rfc3339,
@@ -207,8 +207,8 @@ _CONVERTED: dict[str, Callable[[Any], Any]] = {
     "jitter": to_seconds,
     "catchup_window": to_seconds,
 }
-_KNOWN = {
-    *_CONVERTED,
+_SCHEDULE_OPTIONS = {
+    *_CONVERTERS,
     *("name", "id", "schedule", "every_seconds", "timezone", "dst", "on_holiday", "outside_window"),
     *("max_executions", "overlap", "catchup", "catchup_max_runs", "paused", "note", "payload"),
     *("workflow", "template", "template_version", "parameters", "keep_runs"),

@@ -13,10 +13,10 @@ from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, NAME, as_te
 # Identifies the references that this process has made; see
 # `wire.parsing.secret_references_in_requests`. The variable lets the files that the command line
 # reads contain references, too.
-_GIVEN = os.environ.get("QUORATE_SECRET_MARKER", "")
-if _GIVEN and not markers.MARKER.fullmatch(_GIVEN):
+_MARKER_FROM_ENV = os.environ.get("QUORATE_SECRET_MARKER", "")
+if _MARKER_FROM_ENV and not markers.MARKER.fullmatch(_MARKER_FROM_ENV):
     raise ValueError(f"QUORATE_SECRET_MARKER must have {markers.MARKER_RULE}")
-MARKER = _GIVEN or os.urandom(16).hex()
+MARKER = _MARKER_FROM_ENV or os.urandom(16).hex()
 MARKER_BYTES = MARKER.encode()
 
 

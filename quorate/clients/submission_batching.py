@@ -55,9 +55,9 @@ def is_new(job_id: str) -> bool:
 _NO_ID_OR_ERROR = "the node's response to a submission has neither an id nor an error for this job"
 _TRACE = re.compile(rb',"traceparent":"[0-9a-f-]*"}\Z')  # the last field of a request
 # A JSON pointer: the job's index in a batch, then a field.
-_PLACE = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)
+_BATCH_POINTER = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)
 _check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
-_decode_answer = msgspec.json.Decoder(BatchAnswer, strict=False).decode
+_decode_batch_response = msgspec.json.Decoder(BatchAnswer, strict=False).decode
 
 
 IdsAndErrors = tuple[list[str | None], dict[int, QuorateError]]
@@ -110,23 +110,23 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
 def _ids_and_errors(body: bytes, job_count: int) -> IdsAndErrors:
     """Decodes the response to a batch submission, and logs its warnings."""
     try:
-        answer = _decode_answer(body)
+        response = _decode_batch_response(body)
     except msgspec.MsgspecError as error:
         raise QuorateError(
             f"the node's response to a batch submission is malformed: {error}"
         ) from error
-    if len(answer.ids) != job_count:
+    if len(response.ids) != job_count:
         raise QuorateError(
             "the response to a batch submission is inconsistent: the node answered "
-            f"{len(answer.ids)} ids for {job_count} jobs"
+            f"{len(response.ids)} ids for {job_count} jobs"
         )
-    _warn(answer.warnings)
-    ids = answer.ids
-    for index in answer.existing:
+    _warn(response.warnings)
+    ids = response.ids
+    for index in response.existing:
         if 0 <= index < len(ids) and (job_id := ids[index]) is not None:
             ids[index] = ExistingJobId(job_id)
     errors = {}
-    for item in answer.errors:
+    for item in response.errors:
         # The caller sees only its own job.
         pointer = (item.pointer or "").removeprefix(f"/{item.index}")
         problem = {"code": item.code, "detail": item.detail, "pointer": pointer or None}
@@ -160,7 +160,9 @@ async def _repost_valid_jobs(
 ) -> IdsAndErrors:
     """Sends a request again without the jobs that made the node refuse all of it, because they are
     invalid JSON or depend on unknown jobs."""
-    errors = {index: fault for index, job in enumerate(jobs) if (fault := _json_error(job))}
+    errors = {
+        index: json_error for index, job in enumerate(jobs) if (json_error := _json_error(job))
+    }
     errors |= _errors_by_job(refusal, len(jobs))
     if not errors and len(jobs) > 1:
         raise refusal
@@ -178,13 +180,13 @@ async def _repost_valid_jobs(
 
 def _errors_by_job(error: ValidationError, count: int) -> dict[int, QuorateError]:
     """Splits the error of a batch of `count` jobs into errors by job index."""
-    found: dict[int, QuorateError] = {}
-    for each in error.errors:
-        index = _PLACE.fullmatch(str(each.get("pointer")))
-        if index and int(index[1]) < count:
-            problem = {"code": error.code, "detail": each.get("detail"), "pointer": index[2]}
-            found.setdefault(int(index[1]), error_from_problem(error.status, problem))
-    return found
+    errors: dict[int, QuorateError] = {}
+    for field_error in error.errors:
+        match = _BATCH_POINTER.fullmatch(str(field_error.get("pointer")))
+        if match and int(match[1]) < count:
+            problem = {"code": error.code, "detail": field_error.get("detail"), "pointer": match[2]}
+            errors.setdefault(int(match[1]), error_from_problem(error.status, problem))
+    return errors
 
 
 def _json_error(job: bytes) -> QuorateError | None:
@@ -196,14 +198,14 @@ def _json_error(job: bytes) -> QuorateError | None:
     except RecursionError:
         is_deep = True
     except (UnicodeDecodeError, msgspec.DecodeError) as error:
-        is_half = isinstance(error, msgspec.DecodeError) and find_half(job) is not None
+        has_lone_surrogate = isinstance(error, msgspec.DecodeError) and find_half(job) is not None
         return ValidationError(
-            HALF_CHARACTER if is_half else f"this job is not valid JSON: {error}"
+            HALF_CHARACTER if has_lone_surrogate else f"this job is not valid JSON: {error}"
         )
     return ValidationError("this job is nested too deeply") if is_deep else None
 
 
-def _refused(count: int, error: QuorateError) -> IdsAndErrors:
+def _all_refused(count: int, error: QuorateError) -> IdsAndErrors:
     return [None] * count, dict.fromkeys(range(count), error)
 
 
@@ -246,12 +248,12 @@ async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> li
                 continue
             if len(encoded) == 1:
                 raise
-            chunk_ids, chunk_errors = _refused(1, error)
+            chunk_ids, chunk_errors = _all_refused(1, error)
         except QuorateError as error:
             if not any(ids):
                 raise
             end = len(encoded)
-            chunk_ids, chunk_errors = _refused(end - start, error)
+            chunk_ids, chunk_errors = _all_refused(end - start, error)
         ids += chunk_ids
         errors.update({start + index: error for index, error in chunk_errors.items()})
         start = end
@@ -270,9 +272,9 @@ def _shrink_requests(transport: Transport, refused: Sequence[bytes]) -> bool:
 
 def _chunk_end(encoded: Sequence[bytes], start: int, jobs_max: int, bytes_max: int) -> int:
     """Returns the end index of the longest chunk within both limits, with at least one job."""
-    most = encoded[start : start + jobs_max]
-    if size_of(most) + len(most) <= bytes_max:
-        return start + len(most)
+    largest_chunk = encoded[start : start + jobs_max]
+    if size_of(largest_chunk) + len(largest_chunk) <= bytes_max:
+        return start + len(largest_chunk)
     size = 0
     for index in range(start, min(len(encoded), start + jobs_max)):
         size += len(encoded[index]) + 1
@@ -296,7 +298,7 @@ class Submitter:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._waiting: list[_PendingSubmission] = []
+        self._pending: list[_PendingSubmission] = []
         self._sender: asyncio.Task[None] | None = None
         self._outage_since = math.inf  # Start of the current outage; infinite if there is none.
 
@@ -306,7 +308,7 @@ class Submitter:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[str] = loop.create_future()
         (job,) = texts_of((request,))
-        self._waiting.append(_PendingSubmission(job, future, loop.time()))
+        self._pending.append(_PendingSubmission(job, future, loop.time()))
         if self._sender is None:
             self._sender = loop.create_task(self._send_until_empty())
         return await future  # `_send_batch` resolves it.
@@ -314,27 +316,27 @@ class Submitter:
     async def _send_until_empty(self) -> None:
         """Sends batches until the queue is empty, and passes each error to the affected callers."""
         try:
-            while self._waiting:
+            while self._pending:
                 end = self._batch_end()
-                batch, self._waiting = self._waiting[:end], self._waiting[end:]
+                batch, self._pending = self._pending[:end], self._pending[end:]
                 # Drop the jobs of callers that were cancelled before sending.
                 batch = [item for item in batch if not item.future.done()]
                 if batch:
                     await self._send_batch(batch)
         finally:
             self._sender = None
-            for item in self._waiting:  # only after an abort of this task
+            for item in self._pending:  # only after an abort of this task
                 item.future.cancel()
 
     async def _send_batch(self, batch: Sequence[_PendingSubmission]) -> None:
         """Posts the jobs, and gives each caller its job's id or error."""
-        began_at = asyncio.get_running_loop().time()
-        waited_seconds = max(0.0, began_at - max(batch[0].queued_at, self._outage_since))
+        started_at = asyncio.get_running_loop().time()
+        waited_seconds = max(0.0, started_at - max(batch[0].queued_at, self._outage_since))
         try:
             jobs = [item.job for item in batch]
             ids, errors = await post_batch(self._transport, jobs, waited_seconds)
         except Exception as error:
-            self._on_batch_failed(batch, error, began_at)
+            self._on_batch_failed(batch, error, started_at)
             return
         except asyncio.CancelledError:
             for item in batch:
@@ -350,42 +352,42 @@ class Submitter:
                 item.future.set_exception(errors.get(index) or QuorateError(_NO_ID_OR_ERROR))
 
     def _on_batch_failed(
-        self, batch: Sequence[_PendingSubmission], error: Exception, began_at: float
+        self, batch: Sequence[_PendingSubmission], error: Exception, started_at: float
     ) -> None:
         """Queues a batch again if it was only too large, and otherwise fails its callers."""
         jobs = [item.job for item in batch]
         if isinstance(error, PayloadTooLarge) and _shrink_requests(self._transport, jobs):
-            self._waiting = [*batch, *self._waiting]
+            self._pending = [*batch, *self._pending]
             return
         if isinstance(error, Unavailable):
-            self._outage_since = min(self._outage_since, began_at)
-            self._give_up(str(error))
+            self._outage_since = min(self._outage_since, started_at)
+            self._fail_expired(str(error))
         failure = ClosedMeanwhile() if type(error) is ClientClosed else error
         for item in batch:
             if not item.future.done():
                 item.future.set_exception(failure)
 
     def _batch_end(self) -> int:
-        first = [item.job for item in self._waiting[:COALESCE_JOBS_MAX]]
-        end = _chunk_end(first, 0, COALESCE_JOBS_MAX, self._transport.part_bytes_max)
+        candidates = [item.job for item in self._pending[:COALESCE_JOBS_MAX]]
+        end = _chunk_end(candidates, 0, COALESCE_JOBS_MAX, self._transport.part_bytes_max)
         # Later calls have more retry time left, so they go in another batch.
         if self._outage_since < math.inf:
-            latest = (
-                self._waiting[0].queued_at
+            cutoff = (
+                self._pending[0].queued_at
                 + self._transport.effective_retry_seconds * RETRY_TOLERANCE
             )
-            while self._waiting[end - 1].queued_at > latest:
+            while self._pending[end - 1].queued_at > cutoff:
                 end -= 1
         return end
 
-    def _give_up(self, trouble: str) -> None:
+    def _fail_expired(self, reason: str) -> None:
         """Fails the queued calls whose retry time is used up, without sending their jobs."""
         effective_retry_seconds = self._transport.effective_retry_seconds * (1 - RETRY_TOLERANCE)
-        latest = asyncio.get_running_loop().time() - effective_retry_seconds
-        if self._outage_since > latest:
+        cutoff = asyncio.get_running_loop().time() - effective_retry_seconds
+        if self._outage_since > cutoff:
             return
-        count = sum(1 for item in self._waiting if item.queued_at <= latest)
-        given_up, self._waiting = self._waiting[:count], self._waiting[count:]
-        for item in given_up:
+        count = sum(1 for item in self._pending if item.queued_at <= cutoff)
+        expired, self._pending = self._pending[:count], self._pending[count:]
+        for item in expired:
             if not item.future.done():
-                item.future.set_exception(Unavailable(trouble))
+                item.future.set_exception(Unavailable(reason))

@@ -36,8 +36,8 @@ def current_traceparent() -> str:
     """Returns the first `traceparent` that a watcher provides, or an empty string."""
     for watcher in WATCHERS:
         with harmless():
-            if found := watcher.traceparent():
-                return str(found)
+            if traceparent := watcher.traceparent():
+                return str(traceparent)
     return ""
 
 

@@ -22,7 +22,7 @@ FAILOVER_SECONDS = 60.0  # The time that a node may take for a failover, besides
 
 async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0) -> View:
     """Starts a switchover and waits for its end. Returns the cluster's status."""
-    give_up_at = time.monotonic() + timeout_seconds
+    deadline = time.monotonic() + timeout_seconds
     await client.transport.json("POST", "/v1/cluster/switchover", {"to": region})
     while True:
         try:
@@ -37,7 +37,7 @@ async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0
                     "switchover has replaced it"
                 )
             return view
-        if time.monotonic() > give_up_at:
+        if time.monotonic() > deadline:
             raise NotCaughtUp(
                 f"the wait timed out, and the switchover to the region {region} is not finished. "
                 "The cluster continues the switchover: check in `quorate cluster members` that "
@@ -48,16 +48,16 @@ async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0
 
 def client_of(client: Client, url: str) -> Client:
     """Returns a client with the same credentials that talks only to `url` and does not retry."""
-    single = Client(url, retry_seconds=0, follow_members=False)
-    single.transport.credentials = client.transport.credentials
-    return single
+    node_client = Client(url, retry_seconds=0, follow_members=False)
+    node_client.transport.credentials = client.transport.credentials
+    return node_client
 
 
 async def _view_of(client: Client, url: str, timeout_seconds: float) -> View | QuorateError:
-    async with client_of(client, url) as single:
+    async with client_of(client, url) as node_client:
         try:
             async with asyncio.timeout(timeout_seconds):
-                return await single.cluster(consistency="stale")
+                return await node_client.cluster(consistency="stale")
         except TimeoutError:
             return Unavailable(f"{url} gave no answer")
         except QuorateError as error:
@@ -84,38 +84,44 @@ async def _probe(
     client: Client, timeout_seconds: float, refusals: dict[str, QuorateError]
 ) -> dict[str, View]:
     """Asks the client's nodes, and then all members that they name, for their status."""
-    found: dict[str, View | QuorateError] = {}
+    results: dict[str, View | QuorateError] = {}
     urls: Iterable[str] = client.transport.nodes
-    while fresh := [url for url in dict.fromkeys(urls) if url not in found]:
-        answers = await asyncio.gather(*(_view_of(client, url, timeout_seconds) for url in fresh))
-        found |= zip(fresh, answers, strict=True)
-        members = [m for view in answers if isinstance(view, dict) for m in view["members"]]
+    while new_urls := [url for url in dict.fromkeys(urls) if url not in results]:
+        responses = await asyncio.gather(
+            *(_view_of(client, url, timeout_seconds) for url in new_urls)
+        )
+        results |= zip(new_urls, responses, strict=True)
+        members = [m for view in responses if isinstance(view, dict) for m in view["members"]]
         urls = [member["http"] for member in members if member["http"]]
-    views = {url: view for url, view in found.items() if isinstance(view, dict)}
-    errors = {url: error for url, error in found.items() if isinstance(error, QuorateError)}
+    views = {url: view for url, view in results.items() if isinstance(view, dict)}
+    errors = {url: error for url, error in results.items() if isinstance(error, QuorateError)}
     refusals |= {url: error for url, error in errors.items() if error.status}
     if views:
         return _without_new_cells(views)
-    if final := next((each for each in errors.values() if not isinstance(each, Unavailable)), None):
-        raise final
+    if permanent_error := next(
+        (each for each in errors.values() if not isinstance(each, Unavailable)), None
+    ):
+        raise permanent_error
     if refusals:
-        first = next(iter(refusals.values()))
-        message = f"no node reports its status{_reasons(refusals)}"
-        raise Unavailable(message, code=first.code, status=first.status)
-    raise Unavailable(f"none of {', '.join(found)} answers: give a node of the standby in --nodes")
+        first_refusal = next(iter(refusals.values()))
+        message = f"no node reports its status{_refusals_text(refusals)}"
+        raise Unavailable(message, code=first_refusal.code, status=first_refusal.status)
+    raise Unavailable(
+        f"none of {', '.join(results)} answers: give a node of the standby in --nodes"
+    )
 
 
 def _without_new_cells(views: dict[str, View]) -> dict[str, View]:
     """Leaves out the nodes that a split has turned into another cluster. Until the split ends, the
     old cell still lists them, as learners without a region."""
-    of_node = {view["node_id"]: _incarnation(view) for view in views.values()}
+    incarnation_by_node = {view["node_id"]: _incarnation(view) for view in views.values()}
     split_off = {
-        of_node[member["id"]]
+        incarnation_by_node[member["id"]]
         for view in views.values()
-        if (own := _incarnation(view))
+        if (incarnation := _incarnation(view))
         for member in view["members"]
         if member["standing"] == "learner" and not member.get("region")
-        if of_node.get(member["id"], own) != own
+        if incarnation_by_node.get(member["id"], incarnation) != incarnation
     }
     return {url: view for url, view in views.items() if _incarnation(view) not in split_off}
 
@@ -124,7 +130,7 @@ def _incarnation(view: View) -> str | None:
     return (view.get("regions") or {}).get("incarnation")
 
 
-def _reasons(refusals: dict[str, QuorateError]) -> str:
+def _refusals_text(refusals: dict[str, QuorateError]) -> str:
     return "".join(f". {url} refused: {error}" for url, error in refusals.items())
 
 
@@ -132,7 +138,7 @@ def _own_region(view: View) -> str | None:
     return next((m.get("region") for m in view["members"] if m["id"] == view["node_id"]), None)
 
 
-def _progress(view: View) -> tuple[int, int, int]:
+def _log_position(view: View) -> tuple[int, int, int]:
     """Returns a sort key for how up to date a node is: its Raft term, membership epoch and last log
     index. The node with the longest log also has the latest API keys."""
     consensus = view["consensus"]
@@ -150,12 +156,14 @@ async def fail_over(client: Client, region: str, *, force: bool = False) -> View
     views = await node_views(client, lambda view: _own_region(view) == region, refusals)
     standby = {url: view for url, view in views.items() if _own_region(view) == region}
     if not standby:
-        known = sorted({m.get("region") or "" for v in views.values() for m in v["members"]} - {""})
+        member_regions = sorted(
+            {m.get("region") or "" for v in views.values() for m in v["members"]} - {""}
+        )
         raise Conflict(
             f"no node of the region {region!r} answers; the members' regions are: "
-            f"{', '.join(known) or 'none'}{_reasons(refusals)}"
+            f"{', '.join(member_regions) or 'none'}{_refusals_text(refusals)}"
         )
-    url, view = max(standby.items(), key=lambda pair: _progress(pair[1]))
+    url, view = max(standby.items(), key=lambda pair: _log_position(pair[1]))
     lease_seconds = _lease_seconds(view)
     leaders = [
         each["node_id"]
@@ -171,9 +179,9 @@ async def fail_over(client: Client, region: str, *, force: bool = False) -> View
             f"--to {region}`. If not, stop the primary's nodes first, or accept with --force that "
             "both regions run jobs until the network is back"
         )
-    async with client_of(client, url) as single:
-        found: View = await single.transport.json(
+    async with client_of(client, url) as node_client:
+        response: View = await node_client.transport.json(
             "POST", "/v1/cluster/failover", {"to": region, "force": force},
             replayable=False, answer_seconds=FAILOVER_SECONDS + 3 * lease_seconds,
         )  # fmt: skip
-    return found
+    return response

@@ -118,11 +118,11 @@ class LoopThread:
         with self._lock:
             was_alive, self._is_stopped = self.is_alive, True
         if was_alive and self._loop is not None and not self._ended.done():
-            asyncio.run_coroutine_threadsafe(self._end(), self._loop).result()
+            asyncio.run_coroutine_threadsafe(self._shut_down(), self._loop).result()
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._ended.result()
 
-    async def _end(self) -> None:
+    async def _shut_down(self) -> None:
         calls = asyncio.all_tasks() - {asyncio.current_task()}
         for call in calls:  # other threads wait for them
             call.cancel()
@@ -137,13 +137,13 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
     if monkey is not None and not monkey.is_module_patched("threading"):
         monkey = None
     started = monkey.get_original("_thread", "allocate_lock")() if monkey else threading.Lock()
-    made: list[asyncio.AbstractEventLoop | Exception] = []
+    loop_or_error: list[asyncio.AbstractEventLoop | Exception] = []
 
     def serve() -> None:
         try:
-            made.append(loop := asyncio.new_event_loop())
+            loop_or_error.append(loop := asyncio.new_event_loop())
         except Exception as error:  # For example, the process has no file descriptors left.
-            made.append(error)
+            loop_or_error.append(error)
             return
         finally:
             started.release()
@@ -159,9 +159,9 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
     else:
         threading.Thread(target=serve, name="quorate-sync", daemon=True).start()
     started.acquire()
-    if isinstance(made[0], Exception):
-        raise made[0]
-    return made[0]
+    if isinstance(loop_or_error[0], Exception):
+        raise loop_or_error[0]
+    return loop_or_error[0]
 
 
 class Runner(LoopThread):
@@ -206,30 +206,30 @@ class Runner(LoopThread):
 
 def weak_call(method: Callable[[], None]) -> Callable[[], None]:
     """Wraps a bound method weakly, so that a permanent callback does not keep its object alive."""
-    found = weakref.WeakMethod(method)
+    weak_method = weakref.WeakMethod(method)
 
     def call() -> None:
-        if (alive := found()) is not None:
-            alive()
+        if (bound_method := weak_method()) is not None:
+            bound_method()
 
     return call
 
 
-class _Own:
+class _OwnedClient:
     """Holds the async client that a `SyncClient` owns, and the `Runner` for its coroutines. Both
     are created anew in a forked child."""
 
     def __init__(self, make: Callable[[], Client]) -> None:
         self._make = make
-        self._begin()
-        os.register_at_fork(after_in_child=weak_call(self._begin))
+        self._create_client()
+        os.register_at_fork(after_in_child=weak_call(self._create_client))
 
-    def _begin(self) -> None:
+    def _create_client(self) -> None:
         self.client = self._make()
         self.thread = Runner(self.client)
 
 
-class _Borrowed:
+class _BorrowedClient:
     """Gives a blocking proxy access to an application's client and `Runner`. It looks them up at
     each use, because the application may replace them."""
 
@@ -247,14 +247,14 @@ class _Borrowed:
 
 def blocking_view(parts: Callable[[], tuple[Client, LoopThread]], resource: str) -> object:
     """Returns a blocking proxy for one resource of an application's client."""
-    return _SyncView(_Borrowed(parts), resource)
+    return _SyncView(_BorrowedClient(parts), resource)
 
 
 class _SyncView:
     """A proxy that makes the coroutine methods of an object and its sub-resources blocking."""
 
-    def __init__(self, own: _Own | _Borrowed, *path: str) -> None:
-        self._own = own
+    def __init__(self, holder: _OwnedClient | _BorrowedClient, *path: str) -> None:
+        self._own = holder
         self._path = path  # from the client to the object
 
     def _target(self) -> Any:
@@ -290,19 +290,19 @@ class _SyncView:
             source = getattr(self._target(), name)(*args, **kwargs)
             thread = self._own.thread
             # Pages are separate requests. Any other iterator holds a stream open on the loop.
-            for item in _iterated(source, thread.call if name == "iterate" else thread.run):
+            for item in _iterate_blocking(source, thread.call if name == "iterate" else thread.run):
                 yield _wrap(item, thread)
 
         return iterate
 
 
-def _iterated(source: AsyncIterator[T], run: Callable[[Any], T]) -> Iterator[T]:
-    end: Any = object()
+def _iterate_blocking(source: AsyncIterator[T], run: Callable[[Any], T]) -> Iterator[T]:
+    sentinel: Any = object()
 
-    async def following() -> T:
-        return await anext(source, end)
+    async def next_item() -> T:
+        return await anext(source, sentinel)
 
-    while (item := run(following())) is not end:
+    while (item := run(next_item())) is not sentinel:
         yield item
 
 
@@ -334,7 +334,7 @@ class SyncHandle(Generic[R]):
 
     def events(self) -> Iterator[JobEvent]:
         """Yields status changes, progress and log lines live, until the job ends."""
-        return _iterated(self._handle.events(), self._thread.run)
+        return _iterate_blocking(self._handle.events(), self._thread.run)
 
     def stream(self, *, step: Name | None = None, only_new: bool = False) -> SyncStream[R]:
         """Streams the values that the job passes to `ctx.send`; see `Handle.stream`."""
@@ -417,7 +417,7 @@ class SyncStream(Generic[R]):
         self._thread = thread
 
     def __iter__(self) -> Iterator[Any]:
-        return _iterated(aiter(self._stream), self._thread.run)
+        return _iterate_blocking(aiter(self._stream), self._thread.run)
 
     @property
     def result(self) -> R:
@@ -521,7 +521,7 @@ class SyncClient(_SyncView, _Calls):
         from .client import Client
 
         super().__init__(
-            _Own(
+            _OwnedClient(
                 lambda: Client(
                     nodes,
                     retry_seconds=retry_seconds,

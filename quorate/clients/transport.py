@@ -93,14 +93,14 @@ def node_list(nodes: str | Sequence[str] | None) -> list[str]:
     to http. Raises ValueError."""
     if nodes is None:
         # At port 8000 Django's own server would answer 404 to everything.
-        local = DEFAULT_NODES[:-1] if "django" in sys.modules else DEFAULT_NODES
-        nodes = bare(os.environ.get("QUORATE_NODES", "")) or local
+        default_nodes = DEFAULT_NODES[:-1] if "django" in sys.modules else DEFAULT_NODES
+        nodes = bare(os.environ.get("QUORATE_NODES", "")) or default_nodes
     parts = nodes.split(",") if isinstance(nodes, str) else nodes
-    written = [part.strip().rstrip("/") for part in parts]
-    urls = [url if "://" in url else f"http://{url}" for url in written if url]
-    if wrong := next((url for url in urls if not is_url(url)), None):
+    stripped = [part.strip().rstrip("/") for part in parts]
+    urls = [url if "://" in url else f"http://{url}" for url in stripped if url]
+    if invalid := next((url for url in urls if not is_url(url)), None):
         raise ValueError(
-            f"{masked(wrong)!r} is not a valid node address: write it like "
+            f"{masked(invalid)!r} is not a valid node address: write it like "
             "http://127.0.0.1:8001, and separate several with commas"
         )
     if not urls:
@@ -163,12 +163,12 @@ class Transport:
         self._follow_members = follow_members
         self._on_trouble = on_trouble
         self._node = self.nodes[0]
-        self._lines = PerLoop(self._connect, LoopConnections.hang_up)
+        self._connections_by_loop = PerLoop(self._connect, LoopConnections.hang_up)
         self._sockets = SocketPool(self.credentials)
-        self._following: DiscoveryThread | None = None
+        self._discovery_thread: DiscoveryThread | None = None
         self._first_call = threading.Lock()  # The first blocking call takes it for good.
         self._is_closed = False
-        self._was_answered = False  # Once a node has responded, the TLS probe is skipped.
+        self._has_responded = False  # Once a node has responded, the TLS probe is skipped.
         # The size limit of one batch request. It shrinks after a node or proxy refuses one.
         self.part_bytes_max = PART_BYTES_MAX
         self.accepts_compact_batch = False  # Whether the nodes accept the compact batch format.
@@ -183,13 +183,17 @@ class Transport:
     def _loop_connections(self) -> LoopConnections:
         if self._is_closed:
             raise ClientClosed
-        return self._lines.get()
+        return self._connections_by_loop.get()
 
     def _open_sockets(self) -> SocketPool:
         if self._is_closed:
             raise ClientClosed
-        if self._following is None and self._follow_members and self._first_call.acquire(False):
-            self._following = DiscoveryThread(self, self.credentials, self._addresses)
+        if (
+            self._discovery_thread is None
+            and self._follow_members
+            and self._first_call.acquire(False)
+        ):
+            self._discovery_thread = DiscoveryThread(self, self.credentials, self._addresses)
         return self._sockets
 
     def _connect(self) -> LoopConnections:
@@ -198,27 +202,27 @@ class Transport:
         session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0), middlewares=(self.credentials.show, once)
         )
-        follows = self._follow_members and self._following is None
-        following = DiscoveryTask(self, session, self._addresses) if follows else None
-        return LoopConnections(session, self.credentials, following)
+        needs_discovery = self._follow_members and self._discovery_thread is None
+        discovery = DiscoveryTask(self, session, self._addresses) if needs_discovery else None
+        return LoopConnections(session, self.credentials, discovery)
 
     def close_sockets(self) -> None:
         """Permanently closes a transport that only blocking calls have used. This is idempotent."""
         self._is_closed = True
         self._sockets.close()
-        if self._following is not None:
-            self._following.end()
+        if self._discovery_thread is not None:
+            self._discovery_thread.end()
 
     async def close(self) -> None:
         """Permanently closes the connections. This is idempotent."""
         self.close_sockets()
-        here = asyncio.get_running_loop()
-        for loop, line in self._lines.take_all():
-            if loop is here or loop.is_closed():
-                await line.close()
+        current_loop = asyncio.get_running_loop()
+        for loop, connections in self._connections_by_loop.take_all():
+            if loop is current_loop or loop.is_closed():
+                await connections.close()
             else:
                 with contextlib.suppress(RuntimeError):  # that loop has ended meanwhile
-                    loop.call_soon_threadsafe(line.hang_up)
+                    loop.call_soon_threadsafe(connections.hang_up)
 
     async def require_shown(self, job_id: str) -> None:
         """Raises AccessDenied if a job's output is null only because this key may not read it."""
@@ -285,8 +289,8 @@ class Transport:
             OutcomeUnknown: The request may or may not have been applied.
             QuorateError: The cluster refused the request. The subclass matches the error code.
         """
-        body, head = (None, {}) if body is None else _body_and_headers(body)
-        head.update(headers or ())
+        body, request_headers = (None, {}) if body is None else _body_and_headers(body)
+        request_headers.update(headers or ())
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:
             query.setdefault("consistency", self.consistency)
@@ -295,59 +299,68 @@ class Transport:
             retry_seconds = default_seconds()
             # A machine that is off never refuses a connection, so leave time to try every node.
             connect_seconds = min(connect_seconds, retry_seconds / (len(self.nodes) + 1))
-        if method == "POST" and "Idempotency-Key" not in head:
-            head |= _idempotency_headers(path, retry_seconds + answer_seconds)
-        give_up_at = sync_async_bridge.now() + retry_seconds - waited_seconds
+        if method == "POST" and "Idempotency-Key" not in request_headers:
+            request_headers |= _idempotency_headers(path, retry_seconds + answer_seconds)
+        deadline = sync_async_bridge.now() + retry_seconds - waited_seconds
         poll_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
-        left_seconds = max(retry_seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
+        remaining_seconds = max(retry_seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
         # A non-idempotent request must not start so late that a timeout leaves its outcome unknown.
         reserve_seconds = 0.0 if replayable else min(2.0, retry_seconds / 5)
-        unknown: OutcomeUnknown | None = None  # A later refusal does not resolve this.
+        unknown_outcome: OutcomeUnknown | None = None  # A later refusal does not resolve this.
         refusal: QuorateError | None = None  # More informative than a later timeout.
         error_by_node: dict[str, str] = {}  # The last error of each node that failed.
         tries, poll_left_seconds = 0, poll_seconds
         while True:
-            timeout = Timeout(min(answer_seconds, left_seconds + poll_seconds), connect_seconds)
-            node, asked_at = self.node, sync_async_bridge.now() if poll_left_seconds else 0.0
+            timeout = Timeout(
+                min(answer_seconds, remaining_seconds + poll_seconds), connect_seconds
+            )
+            node, sent_at = self.node, sync_async_bridge.now() if poll_left_seconds else 0.0
             outcome = await self._send_and_track_node(
-                node, method, path, body=body, query=query, head=head, timeout=timeout,
-                is_repeated=unknown is not None,
+                node, method, path, body=body, query=query, head=request_headers, timeout=timeout,
+                is_repeated=unknown_outcome is not None,
             )  # fmt: skip
             if isinstance(outcome, Response):
                 return outcome
             # The try failed. The rest of the loop decides whether and when to try again.
             if outcome.may_have_applied and method != "GET":
-                unknown = OutcomeUnknown(str(outcome.error), status=outcome.error.status)
+                unknown_outcome = OutcomeUnknown(str(outcome.error), status=outcome.error.status)
                 if not replayable:
-                    raise unknown
+                    raise unknown_outcome
             if self._on_trouble is not None:
                 self._on_trouble(str(outcome.error))
             tries += 1
-            polled = min(
-                _polled_seconds(outcome, sync_async_bridge.now() - asked_at, timeout),
+            long_poll_elapsed = min(
+                _polled_seconds(outcome, sync_async_bridge.now() - sent_at, timeout),
                 poll_left_seconds,
             )
-            give_up_at, poll_left_seconds = give_up_at + polled, poll_left_seconds - polled
-            pause = _pause_seconds(tries, len(self.nodes), outcome.wait_seconds)
-            left_seconds = give_up_at - sync_async_bridge.now() - pause
+            deadline, poll_left_seconds = (
+                deadline + long_poll_elapsed,
+                poll_left_seconds - long_poll_elapsed,
+            )
+            backoff = _pause_seconds(tries, len(self.nodes), outcome.wait_seconds)
+            remaining_seconds = deadline - sync_async_bridge.now() - backoff
             # Keep the earlier error if the last try had hardly any time.
-            is_short = timeout.total < connect_seconds
-            error_by_node[node] = (is_short and error_by_node.get(node)) or str(outcome.error)
+            was_cut_short = timeout.total < connect_seconds
+            error_by_node[node] = (was_cut_short and error_by_node.get(node)) or str(outcome.error)
             if outcome.error.status:
                 refusal = outcome.error
             may_give_up = self.retry_seconds is not None or len(error_by_node) >= len(self.nodes)
-            if left_seconds <= reserve_seconds and (may_give_up or tries >= 2 * len(self.nodes)):
-                if unknown is not None and refusal is not None:
-                    why = str(refusal).partition(";")[0]  # the rest says that nothing was applied
+            if remaining_seconds <= reserve_seconds and (
+                may_give_up or tries >= 2 * len(self.nodes)
+            ):
+                if unknown_outcome is not None and refusal is not None:
+                    reason = str(refusal).partition(";")[
+                        0
+                    ]  # the rest says that nothing was applied
                     raise OutcomeUnknown(
-                        f"{why}; the cluster did not confirm an earlier try of the request, which "
-                        f"may have been applied: {unknown}",
+                        f"{reason}; the cluster did not confirm an earlier try of the request, "
+                        f"which may have been applied: {unknown_outcome}",
                         status=refusal.status,
                     )
-                raise unknown or refusal or Unavailable("; ".join(error_by_node.values()))
+                raise unknown_outcome or refusal or Unavailable("; ".join(error_by_node.values()))
             if self.retry_seconds is None:
-                left_seconds = max(left_seconds, connect_seconds)
-            await self.pause(pause, outcome.error)
+                remaining_seconds = max(remaining_seconds, connect_seconds)
+            await self.pause(backoff, outcome.error)
 
     @property
     def effective_retry_seconds(self) -> float:
@@ -383,16 +396,16 @@ class Transport:
                 return Response(204, {}, b"", True)  # An earlier try has deleted it.
             raise
         if isinstance(outcome, _Failure):
-            self._leave(node, is_silent=not outcome.error.status)
+            self._switch_from(node, is_silent=not outcome.error.status)
         else:
             self._addresses.answered(node)
-            self._was_answered = True
+            self._has_responded = True
             leader = outcome.headers.get(LEADER_HEADER)
             if leader != self._node:
                 is_routed = CELL_HEADER in outcome.headers  # Another cell has answered.
                 self._addresses.prefers_members |= is_routed
                 if is_routed or method != "GET":
-                    self._follow(leader)
+                    self._follow_leader(leader)
             if is_repeated:
                 return outcome._replace(is_repeated=True)
         return outcome
@@ -401,21 +414,21 @@ class Transport:
     def node(self) -> str:
         """The base URL of the node that receives the next request."""
         if self._node in self._addresses.superseded:  # A failover has replaced that node.
-            self._leave(self._node, is_silent=False)
+            self._switch_from(self._node, is_silent=False)
         return self._node
 
     def leave(self, node: str) -> None:
         """Reports that `node` did not respond to a request that bypassed `request`."""
-        self._leave(node, is_silent=True)
+        self._switch_from(node, is_silent=True)
 
-    def _leave(self, node: str, *, is_silent: bool) -> None:
+    def _switch_from(self, node: str, *, is_silent: bool) -> None:
         """Records a failure of `node`, and switches to the next node if `node` is still in use."""
         now = time.monotonic()
         self._addresses.record_failure(node, now, is_silent=is_silent)
         if self._node == node:
             self._node = self._addresses.in_turn(now)[0]
 
-    def _follow(self, leader: str | None) -> None:
+    def _follow_leader(self, leader: str | None) -> None:
         """Directs the next request to the leader, if it can be reached at that address."""
         if leader is not None and self._addresses.may_follow(leader, time.monotonic()):
             self._node = leader
@@ -433,18 +446,18 @@ class Transport:
     ) -> Response | _Failure:
         try:
             if not sync_async_bridge.is_blocking():
-                answer = await self._loop_connections().ask(
+                raw_response = await self._loop_connections().ask(
                     method, node, path, body=body, query=query, head=head, timeout=timeout
                 )
             else:
                 target = target_of(path, query)
-                answer = self._open_sockets().ask(method, node, target, body, head, timeout)
-            response = Response(*answer)
+                raw_response = self._open_sockets().ask(method, node, target, body, head, timeout)
+            response = Response(*raw_response)
             self.hides_payloads |= response.headers.get(PAYLOADS_HEADER) == "hidden"
         except NOT_SENT as error:
             return _Failure(Unavailable(f"cannot reach {node}: {error}"), may_have_applied=False)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            if not self._was_answered and await speaks_tls(node):
+            if not self._has_responded and await speaks_tls(node):
                 message = f"{node} speaks https: write https://{node.partition('://')[2]}"
                 return _Failure(Unavailable(message), may_have_applied=False)
             text = str(error) or type(error).__name__
@@ -464,15 +477,17 @@ def _polled_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) ->
 
 def _body_and_headers(body: bytes) -> tuple[bytes, dict[str, str]]:
     """Returns the body as it is sent, and the headers that describe it. Raises PayloadInvalid."""
-    head = {"Content-Type": "application/json"}
+    headers = {"Content-Type": "application/json"}
     if body.find(secret_reference.MARKER_BYTES) < 0:
-        return body, head
-    return secret_reference.resolved(body), {**head, markers.HEADER: markers.VERBATIM}
+        return body, headers
+    return secret_reference.resolved(body), {**headers, markers.HEADER: markers.VERBATIM}
 
 
 def _query_of(params: Mapping[str, Any]) -> dict[str, Any]:
-    given = {name: value for name, value in params.items() if value is not None}
-    return {name: value if isinstance(value, list) else str(value) for name, value in given.items()}
+    present = {name: value for name, value in params.items() if value is not None}
+    return {
+        name: value if isinstance(value, list) else str(value) for name, value in present.items()
+    }
 
 
 def refuse(response: Response) -> Exception:
@@ -497,21 +512,21 @@ def _classify_error(response: Response) -> _Failure:
         raise error
     if not isinstance(error, Unavailable):
         error = Unavailable(str(error), status=response.status)
-    applied = problem.get("code") not in NOT_APPLIED_CODES
-    return _Failure(error, applied, retry_after)
+    may_have_applied = problem.get("code") not in NOT_APPLIED_CODES
+    return _Failure(error, may_have_applied, retry_after)
 
 
-def _pause_seconds(tries: int, nodes: int, asked: float | None) -> float:
+def _pause_seconds(tries: int, node_count: int, retry_after: float | None) -> float:
     """Returns the jittered backoff, which doubles with each round over the nodes.
 
     Retry-After is ignored in the first round, because another node may already know the new
     leader.
     """
-    rounds = min((tries - 1) // nodes, 8)
-    longest = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2**rounds)
-    if asked is not None and rounds > 0:
-        longest = min(BACKOFF_MAX_SECONDS, max(asked, longest))
-    return random.uniform(longest / 4, longest)
+    rounds = min((tries - 1) // node_count, 8)
+    max_backoff = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2**rounds)
+    if retry_after is not None and rounds > 0:
+        max_backoff = min(BACKOFF_MAX_SECONDS, max(retry_after, max_backoff))
+    return random.uniform(max_backoff / 4, max_backoff)
 
 
 def _idempotency_headers(path: str, call_seconds: float) -> dict[str, str]:
@@ -541,8 +556,8 @@ async def speaks_tls(node: str) -> bool:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
         if is_blocking():
-            with socket.create_connection((url.host, url.port or 80), TLS_PROBE_SECONDS) as plain:
-                context.wrap_socket(plain).close()
+            with socket.create_connection((url.host, url.port or 80), TLS_PROBE_SECONDS) as sock:
+                context.wrap_socket(sock).close()
             return True
         async with asyncio.timeout(TLS_PROBE_SECONDS):
             _, writer = await asyncio.open_connection(url.host, url.port, ssl=context)

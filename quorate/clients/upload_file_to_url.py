@@ -33,7 +33,7 @@ def without_credentials(text: str) -> str:
 
 def require_known(address: str) -> None:
     """Raises QuorateError if the URL's scheme needs an fsspec package that is not installed."""
-    if _takes_put(address):
+    if _is_http(address):
         return
     try:
         import fsspec
@@ -51,18 +51,18 @@ async def upload(session: aiohttp.ClientSession, path: Path, address: str) -> No
     """Uploads a file. Raises Unavailable if the transfer fails, and QuorateError if it is
     refused."""
     try:
-        if _takes_put(address):
+        if _is_http(address):
             await _put(session, path, address)
         else:
-            await asyncio.to_thread(_store, path, address)
+            await asyncio.to_thread(_upload_with_fsspec, path, address)
     except QuorateError:
         raise
     except Exception as error:  # Each storage library has its own exceptions.
-        why = without_credentials(f"{address}: {str(error) or type(error).__name__}")
-        raise Unavailable(f"the backup could not be uploaded to {why}") from error
+        detail = without_credentials(f"{address}: {str(error) or type(error).__name__}")
+        raise Unavailable(f"the backup could not be uploaded to {detail}") from error
 
 
-def _takes_put(address: str) -> bool:
+def _is_http(address: str) -> bool:
     return address.startswith(("http://", "https://"))
 
 
@@ -72,20 +72,22 @@ async def _put(session: aiohttp.ClientSession, path: Path, url: str) -> None:
     with path.open("rb") as file:
         async with session.put(
             url, data=file, timeout=timeout, skip_auto_headers=["Content-Type"]
-        ) as answer:
-            if answer.status >= 400:
-                message = f"{url} refused the file: {answer.status} {(await answer.text())[:500]}"
+        ) as response:
+            if response.status >= 400:
+                message = (
+                    f"{url} refused the file: {response.status} {(await response.text())[:500]}"
+                )
                 raise QuorateError(without_credentials(message))
 
 
-def _store(path: Path, address: str) -> None:
+def _upload_with_fsspec(path: Path, address: str) -> None:
     import fsspec
     from fsspec.implementations.local import LocalFileSystem
 
-    files, target = fsspec.url_to_fs(address)
-    if not isinstance(files, LocalFileSystem):
-        put_file(files, path, target)
+    file_system, target = fsspec.url_to_fs(address)
+    if not isinstance(file_system, LocalFileSystem):
+        put_file(file_system, path, target)
         return
-    with path.open("rb") as source, NewFile(Path(target)) as new:
-        shutil.copyfileobj(source, new.file)
-        new.publish()
+    with path.open("rb") as source, NewFile(Path(target)) as new_file:
+        shutil.copyfileobj(source, new_file.file)
+        new_file.publish()

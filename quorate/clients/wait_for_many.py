@@ -26,7 +26,7 @@ ROUND_MAX_SECONDS = 1.0
 STALE_MAX = 1_000  # The heap is rebuilt when it has about this many obsolete entries.
 
 
-class _Reported:
+class _NoWorkerWarnings:
     """Remembers the tasks that were reported as having no worker."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class _Reported:
         return True
 
 
-class BlockingWaiter(_Reported):
+class BlockingWaiter(_NoWorkerWarnings):
     """Each waiting thread holds a request of its own. Beyond LONG_POLLS_MAX threads or greenlets,
     calls move to the background event loop, where they share requests."""
 
@@ -48,7 +48,7 @@ class BlockingWaiter(_Reported):
 
     def __init__(self, shared: Callable[[], Waiter], jobs: Jobs) -> None:
         super().__init__()
-        self._shared = shared
+        self._get_shared_waiter = shared
         self._jobs = jobs
         self._waiting: set[object] = set()  # Unlike a counter, a set needs no lock.
 
@@ -56,7 +56,7 @@ class BlockingWaiter(_Reported):
         """Returns the job when it finishes, or in its current state after `seconds`."""
         if len(self._waiting) >= LONG_POLLS_MAX or not is_blocking():
             await on_loop()
-            return await self._shared().wait(job_id, seconds)
+            return await self._get_shared_waiter().wait(job_id, seconds)
         self._waiting.add(call := object())
         try:
             return await self._jobs.get(job_id, wait=seconds)
@@ -64,7 +64,7 @@ class BlockingWaiter(_Reported):
             self._waiting.discard(call)
 
 
-class Waiter(_Reported):
+class Waiter(_NoWorkerWarnings):
     """Waits for the jobs of one client on one event loop."""
 
     def __init__(self, jobs: Jobs) -> None:
@@ -74,9 +74,9 @@ class Waiter(_Reported):
         # Job id -> futures of its waiters. True grants a long poll; False means that the job ended.
         self._waiters: dict[str, set[asyncio.Future[bool]]] = {}
         # A heap, newest job first, that may contain obsolete entries.
-        self._newest: list[tuple[int, str]] = []
-        self._watcher: asyncio.Task[None] | None = None
-        self._reads = asyncio.Semaphore(READS_MAX)
+        self._newest_heap: list[tuple[int, str]] = []
+        self._poll_task: asyncio.Task[None] | None = None
+        self._fetch_semaphore = asyncio.Semaphore(READS_MAX)
 
     @property
     def is_crowded(self) -> bool:
@@ -103,38 +103,38 @@ class Waiter(_Reported):
 
     async def _wait_without_long_poll(self, job_id: str, seconds: float) -> JobView:
         loop = asyncio.get_running_loop()
-        give_up_at = loop.time() + seconds
-        has_long_poll = await self._wait_together(job_id, seconds)
+        deadline = loop.time() + seconds
+        has_long_poll = await self._wait_in_shared_poll(job_id, seconds)
         try:
             if has_long_poll:
-                return await self._long_poll(job_id, max(give_up_at - loop.time(), 0.0))
-            async with self._reads:
+                return await self._long_poll(job_id, max(deadline - loop.time(), 0.0))
+            async with self._fetch_semaphore:
                 return await self._jobs.get(job_id)
         except ClientClosed as error:
             raise error if isinstance(error, ClosedMeanwhile) else ClosedMeanwhile() from error
 
     def _release_long_poll(self) -> None:
         """Hands a freed long poll to the newest waiting job."""
-        while self._newest:
-            for future in self._waiters.get(heapq.heappop(self._newest)[1], ()):
+        while self._newest_heap:
+            for future in self._waiters.get(heapq.heappop(self._newest_heap)[1], ()):
                 if not future.done():
                     future.set_result(True)
                     return
         self._long_polls -= 1
 
-    async def _wait_together(self, job_id: str, seconds: float) -> bool:
+    async def _wait_in_shared_poll(self, job_id: str, seconds: float) -> bool:
         """Waits until the job ends or `seconds` pass. Returns True early if a long poll is free."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()
-        waiters, waiting = self._waiters, self._waiters.setdefault(job_id, set())
-        waiting.add(future)
-        if len(self._newest) > 2 * len(waiters) + STALE_MAX:
-            self._newest = [*map(_order, waiters)]
-            heapq.heapify(self._newest)
+        waiters, job_futures = self._waiters, self._waiters.setdefault(job_id, set())
+        job_futures.add(future)
+        if len(self._newest_heap) > 2 * len(waiters) + STALE_MAX:
+            self._newest_heap = [*map(_heap_key, waiters)]
+            heapq.heapify(self._newest_heap)
         else:
-            heapq.heappush(self._newest, _order(job_id))
-        if self._watcher is None:
-            self._watcher = loop.create_task(self._watch(), context=Variables())
+            heapq.heappush(self._newest_heap, _heap_key(job_id))
+        if self._poll_task is None:
+            self._poll_task = loop.create_task(self._poll_loop(), context=Variables())
         try:
             await asyncio.wait((future,), timeout=seconds)
         except asyncio.CancelledError:
@@ -142,39 +142,39 @@ class Waiter(_Reported):
                 self._release_long_poll()
             raise
         finally:
-            waiting.discard(future)
-            if not waiting and waiters.get(job_id) is waiting:
+            job_futures.discard(future)
+            if not job_futures and waiters.get(job_id) is job_futures:
                 del waiters[job_id]  # nobody is left to ask for
         return future.done() and future.result()
 
-    async def _watch(self) -> None:
+    async def _poll_loop(self) -> None:
         """Polls the status of all waiting jobs, more often while jobs are finishing."""
         pause = ROUND_FIRST_SECONDS
         try:
             while self._waiters:
-                ended = await self._round(list(self._waiters))
+                ended = await self._poll_statuses(list(self._waiters))
                 pause = ROUND_FIRST_SECONDS if ended else min(ROUND_MAX_SECONDS, pause * 1.5)
                 await asyncio.sleep(pause)
         except Exception as error:
             failure = ClosedMeanwhile() if type(error) is ClientClosed else error
             for job_id in list(self._waiters):
-                self._end(job_id, failure)
+                self._wake_waiters(job_id, failure)
         finally:
-            self._watcher = None
+            self._poll_task = None
 
-    async def _round(self, ids: Sequence[str]) -> bool:
+    async def _poll_statuses(self, ids: Sequence[str]) -> bool:
         ended = False
         for start in range(0, len(ids), ASK_IDS_MAX):
             for item in await self._jobs.status_many(ids[start : start + ASK_IDS_MAX]):
                 # An unknown job ends the wait too: its own request will say so.
                 if item.status in FINISHED or not item.ok:
-                    ended = self._end(item.id) or ended
+                    ended = self._wake_waiters(item.id) or ended
         return ended
 
-    def _end(self, job_id: str, error: Exception | None = None) -> bool:
+    def _wake_waiters(self, job_id: str, error: Exception | None = None) -> bool:
         """Wakes the job's waiters, and returns whether there were any."""
-        waiting = self._waiters.pop(job_id, set())
-        for future in waiting:
+        job_futures = self._waiters.pop(job_id, set())
+        for future in job_futures:
             if future.done():
                 continue
             if error is None:
@@ -182,9 +182,9 @@ class Waiter(_Reported):
             else:
                 future.set_exception(error)
                 future.exception()  # Avoids asyncio's warning if the waiter has just left.
-        return bool(waiting)
+        return bool(job_futures)
 
 
-def _order(job_id: str) -> tuple[int, str]:
+def _heap_key(job_id: str) -> tuple[int, str]:
     """Returns a heap key that sorts the newest (highest) job id first."""
     return -int(job_id) if job_id.isdecimal() else 0, job_id

@@ -55,7 +55,7 @@ async def detecting_deadlock(
         yield
         return
     await on_loop()
-    limit, refusals, context = asyncio.timeout(None), list[Conflict](), get_context()
+    interrupt_scope, refusals, context = asyncio.timeout(None), list[Conflict](), get_context()
     is_reported = False
 
     async def report(*, is_over: bool = False) -> None:
@@ -65,7 +65,7 @@ async def detecting_deadlock(
         )  # fmt: skip
         await _report_wait(transport, context, body)
 
-    async def watch() -> None:
+    async def report_periodically() -> None:
         nonlocal is_reported
         pause = FIRST_SECONDS
         while True:
@@ -77,7 +77,7 @@ async def detecting_deadlock(
             except QuorateError as error:  # The attempt has ended, or the node is too old.
                 if isinstance(error, Conflict) and error.code in REFUSALS:
                     refusals.append(error)
-                    limit.reschedule(0.0)
+                    interrupt_scope.reschedule(0.0)
                 return
             await asyncio.sleep(pause)
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
@@ -86,16 +86,18 @@ async def detecting_deadlock(
         with suppress(QuorateError):
             await report(is_over=True)
 
-    watching: list[asyncio.Task[None]] = []
+    report_tasks: list[asyncio.Task[None]] = []
     loop = asyncio.get_running_loop()
-    timer = loop.call_later(FIRST_SECONDS, lambda: watching.append(loop.create_task(watch())))
+    timer = loop.call_later(
+        FIRST_SECONDS, lambda: report_tasks.append(loop.create_task(report_periodically()))
+    )
     try:
-        async with limit:
+        async with interrupt_scope:
             try:
                 yield
             finally:
                 timer.cancel()
-                for task in watching:
+                for task in report_tasks:
                     task.cancel()
     except TimeoutError:
         if refusals:

@@ -79,27 +79,27 @@ class Sensor(Generic[T]):
         Raises:
             SensorTimeout: The job has waited for `timeout`, counted from its first check.
         """
-        times = _seconds(timeout, every)
+        durations = _seconds(timeout, every)
         try:
             is_async = inspect.iscoroutinefunction(self._check)
-            found = self._check() if is_async else await run_in_thread(self._check)
-            found = await found if inspect.isawaitable(found) else found
-        except NotReady as why:
-            found = why
-        return self._result(found, *times)
+            result = self._check() if is_async else await run_in_thread(self._check)
+            result = await result if inspect.isawaitable(result) else result
+        except NotReady as not_ready:
+            result = not_ready
+        return self._result(result, *durations)
 
     def wait_sync(self, *, timeout: Duration, every: Duration = 60) -> T:
         """Waits like `wait`, in a plain function."""
-        times = _seconds(timeout, every)
+        durations = _seconds(timeout, every)
         try:
-            found = self._check_sync()
-        except NotReady as why:
-            found = why
-        return self._result(found, *times)
+            result = self._check_sync()
+        except NotReady as not_ready:
+            result = not_ready
+        return self._result(result, *durations)
 
     def _check_sync(self) -> Any:
-        found = self._check()
-        return asyncio.run(found) if inspect.iscoroutine(found) else found
+        result = self._check()
+        return asyncio.run(result) if inspect.iscoroutine(result) else result
 
     def _result(self, found: Any, timeout: float, every: float) -> T:
         if not (found is None or found is False or isinstance(found, NotReady)):
@@ -107,11 +107,11 @@ class Sensor(Generic[T]):
         saved, now = current().step(CHECKPOINT), time.time()
         if saved.cursor is None:
             saved.cursor = now
-        why = f" ({found})" if isinstance(found, NotReady) else ""
-        if (left := saved.cursor + timeout - now) > 0:
-            raise RetryLater(min(every, left), f"waiting for {self.what}{why}")
+        reason = f" ({found})" if isinstance(found, NotReady) else ""
+        if (remaining := saved.cursor + timeout - now) > 0:
+            raise RetryLater(min(every, remaining), f"waiting for {self.what}{reason}")
         saved.cursor = None  # If somebody retries the dead letter, it waits for the full time.
-        raise SensorTimeout(f"Gave up waiting for {self.what} after {timeout:g} seconds{why}.")
+        raise SensorTimeout(f"Gave up waiting for {self.what} after {timeout:g} seconds{reason}.")
 
 
 def _seconds(timeout: Duration, every: Duration) -> tuple[float, float]:
@@ -146,12 +146,14 @@ def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[st
             import fsspec
 
             # A cached listing would hide an object that has arrived since the last check.
-            files, inner = fsspec.url_to_fs(pattern, skip_instance_cache=True, **storage_options)
+            filesystem, inner_path = fsspec.url_to_fs(
+                pattern, skip_instance_cache=True, **storage_options
+            )
         except ImportError as error:
             raise NonRetryable(
                 f"{error}. Install 'quorate[stores]' and the fsspec package for this URL scheme."
             ) from None
-        return sorted(map(files.unstrip_protocol, files.glob(inner))) or None
+        return sorted(map(filesystem.unstrip_protocol, filesystem.glob(inner_path))) or None
 
     return Sensor(strip_credentials(pattern), check)
 
@@ -244,7 +246,7 @@ class _HttpSensor(Sensor[Any]):
 
         outgoing = Outgoing()
         try:
-            answer = await outgoing.send(
+            response = await outgoing.send(
                 "GET", self._url, headers=self._headers, seconds=REQUEST_SECONDS
             )
         except NotAnswered as error:
@@ -253,14 +255,14 @@ class _HttpSensor(Sensor[Any]):
             raise NonRetryable(f"The request to {self.what} failed: {error}.") from None
         finally:
             await outgoing.close()
-        if answer.status in NOT_YET or answer.status >= 500:
-            raise NotReady(f"the server answered with status {answer.status}")
-        if answer.status >= 300:
-            raise QuorateError(f"{self.what} answered with status {answer.status}.")
-        if answer.is_cut:
+        if response.status in NOT_YET or response.status >= 500:
+            raise NotReady(f"the server answered with status {response.status}")
+        if response.status >= 300:
+            raise QuorateError(f"{self.what} answered with status {response.status}.")
+        if response.is_cut:
             raise NonRetryable(f"The response of {self.what} is too large for a sensor to read.")
-        is_json = answer.content_type.endswith("json") and answer.body
-        text = answer.body.decode(answer.charset, "replace")
+        is_json = response.content_type.endswith("json") and response.body
+        text = response.body.decode(response.charset, "replace")
         body = msgspec.json.decode(text) if is_json else text
         if self._until is not None and not self._until(body):
             raise NotReady("the response does not meet the sensor's condition")
@@ -323,10 +325,10 @@ class _RunSensor(Sensor[list["RunDate"]]):
             page = await client.schedules.dates(self._id, when, end, limit=1_000, cursor=cursor)
             runs += page.items
         runs = [run for run in runs if run.kind != "triggered"] or runs
-        if self._fail_fast and (bad := [run for run in runs if run.status in BAD]):
+        if self._fail_fast and (failed := [run for run in runs if run.status in BAD]):
             raise NonRetryable(
                 f"The sensor stopped waiting for {self.what}, because that run's status is "
-                f"{bad[0].status}."
+                f"{failed[0].status}."
             )
         if not runs:
             raise NotReady("the schedule's run has not started")

@@ -31,7 +31,7 @@ from .thread_function import ThreadFunction
 logger = logging.getLogger("quorate.worker")
 
 
-def _late(module: str, name: str) -> Callable[..., Any]:
+def _lazy_factory(module: str, name: str) -> Callable[..., Any]:
     """Returns a factory that imports an executor on first use, because few workers need it."""
 
     def make(*args: Any, **options: Any) -> Any:
@@ -40,8 +40,8 @@ def _late(module: str, name: str) -> Callable[..., Any]:
     return make
 
 
-def _hook(name: str) -> Callable[..., Any]:
-    """Does what `_late` does, for an executor of the engines extension."""
+def _hook_factory(name: str) -> Callable[..., Any]:
+    """Does what `_lazy_factory` does, for an executor of the engines extension."""
 
     def make(*args: Any, **options: Any) -> Any:
         return extend.hook(name)(*args, **options)
@@ -49,12 +49,14 @@ def _hook(name: str) -> Callable[..., Any]:
     return make
 
 
-_ENGINES = {name: _hook(f"{name}.executor") for name in ("container", "kubernetes", "ray", "dask")}
-_ON_ENGINE = _late("external_engine_function", "DelegatedFunction")
+_ENGINES = {
+    name: _hook_factory(f"{name}.executor") for name in ("container", "kubernetes", "ray", "dask")
+}
+_ON_ENGINE = _lazy_factory("external_engine_function", "DelegatedFunction")
 KINDS: dict[str, Callable[[Task[Any], Tools], Executor]] = {
     "async": AsyncFunction,
     "thread": ThreadFunction,
-    "process": _late("process_function", "ProcessFunction"),
+    "process": _lazy_factory("process_function", "ProcessFunction"),
     **{name: partial(_ON_ENGINE, job=job) for name, job in _ENGINES.items()},
 }
 BUILT_IN: dict[str, Callable[[Tools], Executor]] = {
@@ -78,10 +80,10 @@ def executors_for(
     `plain` is the kind of functions that declare none. `without` lists built-in tasks to leave
     out.
     """
-    table = {name: make(tools) for name, make in BUILT_IN.items() if name not in without}
+    executors = {name: make(tools) for name, make in BUILT_IN.items() if name not in without}
     for name, target in extend.added_executors().items():
         if name not in BUILT_IN and name not in without:
-            table[name] = _added_executor(target, tools)
+            executors[name] = _added_executor(target, tools)
     added = [task for task in added_tasks() if task.name not in without]
     for task in (*added, *tasks):
         if not tools.reaches(task.kind):
@@ -91,17 +93,17 @@ def executors_for(
                 task.kind,
             )
             continue
-        table[task.name] = executor_of(task, tools, plain)
-    return table
+        executors[task.name] = executor_of(task, tools, plain)
+    return executors
 
 
 def _added_executor(target: str, tools: Tools) -> Executor:
-    kind = extend.load_added(target)
-    if not (isinstance(kind, type) and issubclass(kind, Executor)):
+    executor_class = extend.load_added(target)
+    if not (isinstance(executor_class, type) and issubclass(executor_class, Executor)):
         raise extend.ExtensionError(
             f"An extension adds {target} as an executor, but it is not a subclass of Executor."
         )
-    make: Callable[..., Executor] = kind
+    make: Callable[..., Executor] = executor_class
     return make(tools)
 
 

@@ -28,7 +28,7 @@ class AsyncFunction(Executor):
         self._context = signature.context
         self.non_retryable = task.non_retryable
         self.waits = False
-        is_simple = signature.context is None and _takes_value(self._function)
+        is_simple = signature.context is None and _accepts_positional(self._function)
         self._decode_argument = signature.read_one if is_simple else None
         if tools.measures:
             self._function = LoopMeter().around(self._function)
@@ -64,7 +64,7 @@ class AsyncFunction(Executor):
             end_child(sys.exception())
 
 
-def _takes_value(function: Callable[..., Any]) -> bool:
+def _accepts_positional(function: Callable[..., Any]) -> bool:
     """Returns whether the argument can be passed by position, which is twice as fast. A wrapper may
     accept only keywords."""
     return (

@@ -72,18 +72,20 @@ class Sandbox(msgspec.Struct, frozen=True, kw_only=True):
 def confinement_of(limits: JobLimits, sandbox: SandboxSetup | None) -> dict[str, int]:
     """Returns the limits in the form that `confine` takes. The result is empty if there are
     none."""
-    held: dict[str, int] = msgspec.to_builtins(limits)
+    confinement: dict[str, int] = msgspec.to_builtins(limits)
     if sandbox is not None and sandbox.has_cgroup:
-        held.pop("memory_bytes", None)  # The cgroup limits real memory instead of address space.
-    return held
+        confinement.pop(
+            "memory_bytes", None
+        )  # The cgroup limits real memory instead of address space.
+    return confinement
 
 
 def _raise_oom_score(process_id: int) -> None:
     """Makes Linux's OOM killer prefer this process and its children to the worker or a node."""
     with suppress(OSError):
-        own = int(Path("/proc/self/oom_score_adj").read_text())
+        worker_score = int(Path("/proc/self/oom_score_adj").read_text())
         Path(f"/proc/{process_id}/oom_score_adj").write_text(
-            str(min(own + OOM_SCORE_INCREASE, 1000))
+            str(min(worker_score + OOM_SCORE_INCREASE, 1000))
         )
 
 

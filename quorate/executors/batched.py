@@ -50,14 +50,16 @@ class Batched(Executor):
         signature = task.signature()
         self._task_name, self._batch, self._tools = task.name, task.batch, tools
         self._bind, self._parameter = signature.bind, signature.names[0]
-        kind = AsyncFunction if task.kind == "async" else ThreadFunction
-        self._function: Callable[[dict[str, Any]], Awaitable[Any]] = kind(task, tools).call
+        executor_class = AsyncFunction if task.kind == "async" else ThreadFunction
+        self._function: Callable[[dict[str, Any]], Awaitable[Any]] = executor_class(
+            task, tools
+        ).call
         self._groups: dict[object, _Group] = {}  # open batches, the oldest first
-        self._gathered = 0
+        self._waiting_count = 0
         self.staying: set[int] = set()
-        self._calls = asyncio.Semaphore(tools.slots)
+        self._call_slots = asyncio.Semaphore(tools.slots)
         self.non_retryable = task.non_retryable
-        tools.on_leaving.append(self._begin_all)
+        tools.on_leaving.append(self._flush_all)
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Adds the job to a batch, and returns an awaitable of its result. Raises
@@ -75,35 +77,35 @@ class Batched(Executor):
 
     async def _wait(self, key: object, item: Any, get_context: GetContext) -> Any:
         loop = asyncio.get_running_loop()
-        context, began = get_context(), loop.time()
+        context, started_at = get_context(), loop.time()
         member = _Member(context.job_number, item, loop.create_future())
         group = self._groups.get(key)
         if group is None:
             group = self._groups[key] = _Group(contextvars.copy_context())
-            group.timer = loop.call_later(self._batch.wait_seconds, self._begin, key, group)
+            group.timer = loop.call_later(self._batch.wait_seconds, self._flush, key, group)
         group.members[member] = None
-        self._gathered += 1
+        self._waiting_count += 1
         self._tools.release_slots(1)
         try:
             if len(group.members) >= self._batch.size or self._tools.is_leaving:
-                self._begin(key, group)
-            elif self._gathered > WAITING_JOBS_MAX:
-                self._begin(*next(iter(self._groups.items())))
+                self._flush(key, group)
+            elif self._waiting_count > WAITING_JOBS_MAX:
+                self._flush(*next(iter(self._groups.items())))
             return await member.result
         except asyncio.CancelledError:
             await self._leave(key, group, member)
             raise
         finally:
             self._tools.release_slots(-1)
-            took = loop.time() - began
-            self._tools.slotless(context.key, took - member.slot_seconds, took)
+            elapsed = loop.time() - started_at
+            self._tools.slotless(context.key, elapsed - member.slot_seconds, elapsed)
 
     async def _leave(self, key: object, group: _Group, member: _Member) -> None:
         """Removes a stopped job from its batch. A running call is cancelled when no job is left.
         The job does not end before the call does, because the function still uses its item."""
         group.members.pop(member, None)
         if group.call is None:
-            self._gathered -= 1
+            self._waiting_count -= 1
             if not group.members and self._groups.get(key) is group:
                 del self._groups[key]
                 assert group.timer is not None
@@ -125,18 +127,18 @@ class Batched(Executor):
             self.staying.discard(member.job_number)
             closed.cancel()
 
-    def _begin_all(self) -> None:
+    def _flush_all(self) -> None:
         for key, group in list(self._groups.items()):
-            self._begin(key, group)
+            self._flush(key, group)
 
-    def _begin(self, key: object, group: _Group) -> None:
+    def _flush(self, key: object, group: _Group) -> None:
         """Closes the batch. The function is called as soon as a slot is free."""
         if self._groups.get(key) is not group:
             return
         del self._groups[key]
         assert group.timer is not None
         group.timer.cancel()
-        self._gathered -= len(group.members)
+        self._waiting_count -= len(group.members)
         self._tools.release_slots(-1)
         loop = asyncio.get_running_loop()
         group.call = loop.create_task(self._call(group), context=group.variables)
@@ -145,10 +147,10 @@ class Batched(Executor):
         """Calls the function, and delivers a result or an error to each job."""
         members: Sequence[_Member] = []
         try:
-            async with self._calls:
+            async with self._call_slots:
                 members = sorted(group.members, key=lambda member: member.job_number)
                 if members:
-                    self._distribute_results(members, await self._timed(members))
+                    self._distribute_results(members, await self._run_timed(members))
         except BaseException as error:  # sys.exit() in a task must not end the worker
             # A future cannot deliver these.
             if isinstance(error, asyncio.CancelledError | StopIteration):
@@ -162,32 +164,34 @@ class Batched(Executor):
         finally:
             self._tools.release_slots(1)
 
-    async def _timed(self, members: Sequence[_Member]) -> Sequence[Any]:
+    async def _run_timed(self, members: Sequence[_Member]) -> Sequence[Any]:
         """Runs the batch, and divides its duration among its jobs."""
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        started_at = loop.time()
         try:
             return await self._run(members)
         finally:
             for member in members:
-                member.slot_seconds = (loop.time() - began) / len(members)
+                member.slot_seconds = (loop.time() - started_at) / len(members)
 
     async def _run(self, members: Sequence[_Member]) -> Sequence[Any]:
         """Calls the function, and returns one result for each job."""
         latest = self._batch.coalesce == "latest"
-        given = members[-1:] if latest else members
-        results = await self._function({self._parameter: [member.item for member in given]})
+        called_members = members[-1:] if latest else members
+        results = await self._function(
+            {self._parameter: [member.item for member in called_members]}
+        )
         if results is None:
             return [None] * len(members)
-        if not isinstance(results, list | tuple) or len(results) != len(given):
-            what = (
+        if not isinstance(results, list | tuple) or len(results) != len(called_members):
+            returned = (
                 f"{len(results)} results"
                 if isinstance(results, list | tuple)
                 else type(results).__name__
             )
             raise TypeError(
-                f"the batch task {self._task_name} got {len(given)} jobs and returned {what}: "
-                "return a list with one result for each job, or nothing"
+                f"the batch task {self._task_name} got {len(called_members)} jobs and returned "
+                f"{returned}: return a list with one result for each job, or nothing"
             )
         return [results[0]] * len(members) if latest else results
 

@@ -98,12 +98,12 @@ class Command(Executor):
     async def start(self, payload: bytes, get_context: GetContext) -> dict[str, Any]:
         """Runs the command. Returns its `exit_code` and the tails of `stdout` and `stderr`, or
         raises CommandFailed."""
-        asked: CommandPayload = read_payload(payload, _decoder, "command")
+        request: CommandPayload = read_payload(payload, _decoder, "command")
         stop = asyncio.Event()
         # A separate task, which is never cancelled, supervises the process. A second cancellation
         # could otherwise leave the group running.
         supervisor = asyncio.get_running_loop().create_task(
-            self._supervise(asked, get_context(), stop)
+            self._supervise(request, get_context(), stop)
         )
         self._supervisors.add(supervisor)
         supervisor.add_done_callback(self._ended)
@@ -121,21 +121,21 @@ class Command(Executor):
             supervisor.exception()  # After a stop, nothing else retrieves it.
 
     async def _supervise(
-        self, asked: CommandPayload, context: Context, stop: asyncio.Event
+        self, request: CommandPayload, context: Context, stop: asyncio.Event
     ) -> dict[str, Any]:
         if self._tools.sandbox is None:
-            return await self._run(asked, context, stop, None)
-        enclosure = self._tools.sandbox.open()
+            return await self._run(request, context, stop, None)
+        resources = self._tools.sandbox.open()
         try:
-            return await self._run(asked, context, stop, enclosure.policy)
+            return await self._run(request, context, stop, resources.policy)
         finally:
-            await asyncio.to_thread(enclosure.close)
+            await asyncio.to_thread(resources.close)
 
     async def _run(
-        self, asked: CommandPayload, context: Context, stop: asyncio.Event, policy: Policy | None
+        self, request: CommandPayload, context: Context, stop: asyncio.Event, policy: Policy | None
     ) -> dict[str, Any]:
         out, err = _Tail(context), _Tail(context)
-        process = _spawn(asked, context, (out, err), self._tools, policy)
+        process = _spawn(request, context, (out, err), self._tools, policy)
         self._tools.begun(process.group)
         loop = asyncio.get_running_loop()
         ended, stopped = loop.create_task(process.exited()), loop.create_task(stop.wait())
@@ -155,23 +155,23 @@ class Command(Executor):
                 'calls os.wait() or ignores SIGCHLD: declare that task with kind="process"'
             )
         if exit_code != 0:
-            raise CommandFailed(_describe(exit_code, err.text()))
+            raise CommandFailed(_describe_exit(exit_code, err.text()))
         return {"exit_code": exit_code, "stdout": out.text(), "stderr": err.text()}
 
 
 def _spawn(
-    asked: CommandPayload,
+    request: CommandPayload,
     context: Context,
     tails: tuple[_Tail, _Tail],
     tools: Tools,
     policy: Policy | None,
 ) -> ProcessGroup:
-    argv = [SHELL, "-c", asked.command] if isinstance(asked.command, str) else asked.command
+    argv = [SHELL, "-c", request.command] if isinstance(request.command, str) else request.command
     if not argv or not argv[0]:
         raise NonRetryable('the list in `command` names no program: write it as ["df", "-h"]')
-    if asked.cwd is not None and not Path(asked.cwd).is_dir():
-        raise NonRetryable(f"the working directory {asked.cwd!r} does not exist")
-    env = _account() | {name: os.environ[name] for name in PASSED_ON if name in os.environ}
+    if request.cwd is not None and not Path(request.cwd).is_dir():
+        raise NonRetryable(f"the working directory {request.cwd!r} does not exist")
+    env = _login_env() | {name: os.environ[name] for name in PASSED_ON if name in os.environ}
     env |= {"QUORATE_JOB_ID": context.job_id, "QUORATE_ATTEMPT": str(context.attempt)}
     if context.traceparent:
         env["TRACEPARENT"] = context.traceparent
@@ -179,15 +179,15 @@ def _spawn(
         env |= {"TMPDIR": policy["folder"], "HOME": policy["folder"]}
     if context.logical_time is not None:
         env |= context.logical_time.environment()
-    env |= asked.env
+    env |= request.env
     mark = dict([tools.mark.split("=")] if tools.mark else ())
     env |= mark
     try:
         return ProcessGroup.spawn(
-            [*_confining(tools.confinement(), policy), *argv],
-            env=env if policy is None else _deferred(env) | mark,
-            cwd=asked.cwd,
-            stdin=asked.stdin,
+            [*_confinement_prefix(tools.confinement(), policy), *argv],
+            env=env if policy is None else _deferred_env(env) | mark,
+            cwd=request.cwd,
+            stdin=request.stdin,
             sinks=(tails[0].add, tails[1].add),
             folder=None if policy is None else policy["folder"],
         )
@@ -198,7 +198,7 @@ def _spawn(
 
 
 @functools.cache
-def _account() -> dict[str, str]:
+def _login_env() -> dict[str, str]:
     """Returns the login variables, which commands expect but a system service may lack."""
     try:
         import pwd
@@ -209,14 +209,16 @@ def _account() -> dict[str, str]:
     return {"HOME": user.pw_dir, "USER": user.pw_name, "LOGNAME": user.pw_name}
 
 
-def _deferred(env: dict[str, str]) -> dict[str, str]:
+def _deferred_env(env: dict[str, str]) -> dict[str, str]:
     """Prefixes the names of a command's environment variables, so that they take effect only inside
     the sandbox. The interpreter that sets up the sandbox may need the worker's own library path."""
-    own = {name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ}
-    return own | {confinement.DEFERRED + name: value for name, value in env.items()}
+    interpreter_env = {
+        name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ
+    }
+    return interpreter_env | {confinement.DEFERRED + name: value for name, value in env.items()}
 
 
-def _confining(limits: dict[str, int], policy: Policy | None) -> list[str]:
+def _confinement_prefix(limits: dict[str, int], policy: Policy | None) -> list[str]:
     """Returns the command prefix that applies the limits and the sandbox before the command
     starts."""
     if not limits and policy is None:
@@ -238,19 +240,24 @@ def require_limits(
         setup = SandboxSetup(options, limits.memory_bytes, key_file)
 
     def trial(policy: Policy | None) -> str:
-        prefix = _confining(confinement_of(limits, setup), policy)
+        prefix = _confinement_prefix(confinement_of(limits, setup), policy)
         if not prefix:
             return ""
-        env = None if policy is None else _deferred({"PATH": os.environ.get("PATH", os.defpath)})
-        ended = subprocess.run(
+        env = (
+            None if policy is None else _deferred_env({"PATH": os.environ.get("PATH", os.defpath)})
+        )
+        completed = subprocess.run(
             [*prefix, "true"], capture_output=True, text=True, check=False, env=env
         )
-        why = ended.stderr.strip().rpartition("\n")[2] or "no command can start within these limits"
-        return why if ended.returncode else ""
+        reason = (
+            completed.stderr.strip().rpartition("\n")[2]
+            or "no command can start within these limits"
+        )
+        return reason if completed.returncode else ""
 
-    if why := trial(None) if setup is None else setup.probe(trial):
+    if reason := trial(None) if setup is None else setup.probe(trial):
         raise ValueError(
-            f"the worker's sandbox or resource limits for jobs do not work on this system: {why}"
+            f"the worker's sandbox or resource limits for jobs do not work on this system: {reason}"
         )
     return setup
 
@@ -261,16 +268,16 @@ def kill_groups(groups: set[int]) -> None:
         signal_group(group, signal.SIGKILL)
 
 
-def _describe(exit_code: int, stderr: str) -> str:
+def _describe_exit(exit_code: int, stderr: str) -> str:
     if exit_code < 0:
         try:
-            how = f"was killed by {signal.Signals(-exit_code).name}"
+            outcome = f"was killed by {signal.Signals(-exit_code).name}"
         except ValueError:
-            how = f"was killed by signal {-exit_code}"
+            outcome = f"was killed by signal {-exit_code}"
     else:
-        how = f"ended with exit code {exit_code}"
-    last = stderr.strip().rpartition("\n")[2][:300]
-    return f"the command {how}: {last}" if last else f"the command {how}"
+        outcome = f"ended with exit code {exit_code}"
+    last_line = stderr.strip().rpartition("\n")[2][:300]
+    return f"the command {outcome}: {last_line}" if last_line else f"the command {outcome}"
 
 
 # -- process group ---------------------------------------------------------------------------------
@@ -347,10 +354,10 @@ class ProcessGroup:
                 await asyncio.sleep(POLL_SECONDS)
             return
         loop = asyncio.get_running_loop()
-        gone = asyncio.Event()
-        loop.add_reader(descriptor, gone.set)
+        exited = asyncio.Event()
+        loop.add_reader(descriptor, exited.set)
         try:
-            await gone.wait()
+            await exited.wait()
         finally:
             loop.remove_reader(descriptor)
             os.close(descriptor)
@@ -370,12 +377,12 @@ class ProcessGroup:
         """Reaps the program and returns its exit code. `Popen.wait` would return 0 if it is already
         reaped."""
         try:
-            _, status, used = os.wait4(self._process.pid, 0)
+            _, status, usage = os.wait4(self._process.pid, 0)
         except ChildProcessError:
             self._process.returncode = 0  # so that Popen does not wait for it
             return None
-        self.cpu_us = round((used.ru_utime + used.ru_stime) * 1e6)
-        self.most_kib = used.ru_maxrss
+        self.cpu_us = round((usage.ru_utime + usage.ru_stime) * 1e6)
+        self.most_kib = usage.ru_maxrss
         self._process.returncode = os.waitstatus_to_exitcode(status)
         return self._process.returncode
 
@@ -398,10 +405,10 @@ class ProcessGroup:
         await self._exit
         return self._reap()
 
-    async def _wait_empty(self, until: float) -> None:
-        """Returns when the group has no process left, at the latest at `until`."""
+    async def _wait_empty(self, deadline: float) -> None:
+        """Returns when the group has no process left, at the latest at `deadline`."""
         loop = asyncio.get_running_loop()
-        while loop.time() < until and signal_group(self.group, 0):  # noqa: ASYNC110 - no event
+        while loop.time() < deadline and signal_group(self.group, 0):  # noqa: ASYNC110 - no event
             await asyncio.sleep(POLL_SECONDS)
 
     async def close(self) -> None:

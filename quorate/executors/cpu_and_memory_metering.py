@@ -32,19 +32,19 @@ class ProcessMeter:
         with suppress(OSError):  # no Linux, or a sandbox
             Path("/proc/self/clear_refs").write_text("5")  # resets the peak to the current size
             self._knows_peak = True
-        self._began_us = _cpu_us()
+        self._start_cpu_us = _cpu_us()
 
     def read(self) -> tuple[int, int]:
         """Returns the CPU microseconds, including finished children, and the peak bytes (0 if
         unknown)."""
-        return _cpu_us() - self._began_us, _peak_bytes() if self._knows_peak else 0
+        return _cpu_us() - self._start_cpu_us, _peak_bytes() if self._knows_peak else 0
 
 
 class UsageMeter:
     """Measures the CPU and memory use of this process and of all its descendants."""
 
     def __init__(self) -> None:
-        self._at_s, (self._cpu_s, _) = time.monotonic(), _tree_usage()
+        self._last_read_s, (self._cpu_s, _) = time.monotonic(), _tree_usage()
         self._due_s = 0.0
 
     def read(self) -> tuple[float, int | None] | None:
@@ -55,8 +55,8 @@ class UsageMeter:
             return None
         cpu_s, memory_bytes = _tree_usage()
         # The total drops when a descendant is orphaned.
-        cores = max(cpu_s - self._cpu_s, 0) / max(now_s - self._at_s, 0.01)
-        self._at_s, self._cpu_s, self._due_s = now_s, cpu_s, now_s + USAGE_SECONDS
+        cores = max(cpu_s - self._cpu_s, 0) / max(now_s - self._last_read_s, 0.01)
+        self._last_read_s, self._cpu_s, self._due_s = now_s, cpu_s, now_s + USAGE_SECONDS
         return round(cores, 3), memory_bytes
 
 
@@ -64,9 +64,9 @@ def _tree_usage() -> tuple[float, int | None]:
     """Returns the CPU seconds and resident bytes of this process and its descendants. Without
     /proc, the memory is unknown, and a child's CPU time counts only when the child has ended."""
     ticks = pages = threads = 0
-    waiting = [str(os.getpid())]
-    while waiting:
-        folder = Path("/proc", waiting.pop())
+    pending_pids = [str(os.getpid())]
+    while pending_pids:
+        folder = Path("/proc", pending_pids.pop())
         with suppress(OSError, ValueError, IndexError):  # The process may just have ended.
             fields = (folder / "stat").read_bytes().rpartition(b")")[2].split()
             ticks += sum(map(int, fields[11:15]))  # utime, stime, cutime and cstime
@@ -76,7 +76,7 @@ def _tree_usage() -> tuple[float, int | None]:
                 if (threads := threads + 1) > THREADS_MAX:
                     break
                 with suppress(OSError):
-                    waiting += (thread / "children").read_text().split()
+                    pending_pids += (thread / "children").read_text().split()
     if not pages:
         return _cpu_us() / 1e6, None
     return ticks / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE")
@@ -87,9 +87,9 @@ def _cpu_us() -> int:
         return time.process_time_ns() // 1000
     import resource
 
-    whose = resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN
-    used = [resource.getrusage(who) for who in whose]
-    return round(sum(each.ru_utime + each.ru_stime for each in used) * 1e6)
+    targets = resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN
+    usages = [resource.getrusage(who) for who in targets]
+    return round(sum(each.ru_utime + each.ru_stime for each in usages) * 1e6)
 
 
 def _peak_bytes() -> int:
@@ -102,17 +102,17 @@ def _peak_bytes() -> int:
 def peak_of_child(most_kib: int) -> int:
     """Returns a child's peak memory in bytes, from the value of `wait4`, or 0 if it is unknown. A
     child inherits its parent's peak, so only a higher value is its own."""
-    own = _peak_bytes()
-    return most_kib * KIB if 0 < own < most_kib * KIB else 0
+    parent_peak = _peak_bytes()
+    return most_kib * KIB if 0 < parent_peak < most_kib * KIB else 0
 
 
 def in_thread(function: Callable[[], Any]) -> Any:
     """Calls a function in the job's thread, and reports the CPU time that it used."""
-    began_ns = time.thread_time_ns()
+    started_ns = time.thread_time_ns()
     try:
         return function()
     finally:
-        CURRENT.get()().has_used((time.thread_time_ns() - began_ns) // 1000, 0)
+        CURRENT.get()().has_used((time.thread_time_ns() - started_ns) // 1000, 0)
 
 
 class LoopMeter:
@@ -150,9 +150,9 @@ class OnLoop(Generator[Any, Any, Any]):
         return self
 
     def send(self, value: Any = None, error: tuple[Any, ...] = ()) -> Any:
-        meter, began_ns, has_ended = self._meter, time.perf_counter_ns(), True
-        if began_ns > meter.fresh_until_ns:
-            meter.read(began_ns)
+        meter, started_ns, has_ended = self._meter, time.perf_counter_ns(), True
+        if started_ns > meter.fresh_until_ns:
+            meter.read(started_ns)
         ahead_ns = meter.ahead_ns
         try:
             awaited = self.cr_await.throw(*error) if error else self.cr_await.send(value)
@@ -160,11 +160,11 @@ class OnLoop(Generator[Any, Any, Any]):
             return awaited
         finally:
             ended_ns = time.perf_counter_ns()
-            took_ns = ended_ns - began_ns
-            if took_ns > SHORT_NS:
+            duration_ns = ended_ns - started_ns
+            if duration_ns > SHORT_NS:
                 meter.read(ended_ns)
-                took_ns = max(took_ns - (meter.ahead_ns - ahead_ns), 0)
-            self._ns += took_ns
+                duration_ns = max(duration_ns - (meter.ahead_ns - ahead_ns), 0)
+            self._ns += duration_ns
             del error  # Its traceback has this frame.
             if has_ended and self._ns >= REPORTED_NS_MIN:
                 CURRENT.get()().has_used(self._ns // 1000, 0)

@@ -35,40 +35,40 @@ class PipeStore(Store):
     def __init__(self, context: Context, send: Callable[[wire.StoreRequest], None]) -> None:
         self._context = context
         self._send = send
-        self._numbers = count(1)
-        self._asked: dict[int, asyncio.Future[wire.StoreResponse]] = {}
+        self._request_numbers = count(1)
+        self._pending: dict[int, asyncio.Future[wire.StoreResponse]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._held_at = 0.0
+        self._ownership_confirmed_at = 0.0
 
     def is_held(self, asked_at: float | None = None) -> bool:
         if asked_at is not None:
-            self._held_at = asked_at
-        return asyncio.get_running_loop().time() - self._held_at <= HELD_SECONDS
+            self._ownership_confirmed_at = asked_at
+        return asyncio.get_running_loop().time() - self._ownership_confirmed_at <= HELD_SECONDS
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
-        return await self._answer(StepsAnswer, self._ask(after=after, news=news))
+        return await self._await_response(StepsAnswer, self._send_request(after=after, news=news))
 
     def send_move(self, move: StepMove) -> Awaitable[MoveAnswer]:
-        return self._answer(MoveAnswer, self._ask(move=msgspec.json.encode(move)))
+        return self._await_response(MoveAnswer, self._send_request(move=msgspec.json.encode(move)))
 
-    def _ask(self, **asked: Any) -> int:
-        self._loop, number = asyncio.get_running_loop(), next(self._numbers)
-        self._asked[number] = self._loop.create_future()
-        self._send(wire.StoreRequest(*self._context.key, number, **asked))
+    def _send_request(self, **fields: Any) -> int:
+        self._loop, number = asyncio.get_running_loop(), next(self._request_numbers)
+        self._pending[number] = self._loop.create_future()
+        self._send(wire.StoreRequest(*self._context.key, number, **fields))
         return number
 
-    async def _answer(self, kind: type[T], number: int) -> T:
-        asked_at = asyncio.get_running_loop().time()
+    async def _await_response(self, response_type: type[T], number: int) -> T:
+        sent_at = asyncio.get_running_loop().time()
         try:
-            response = await self._asked[number]
+            response = await self._pending[number]
         finally:
-            del self._asked[number]
+            del self._pending[number]
         if response.later_ms is not None:
             raise RetryLater(response.later_ms / 1000, response.error)
         if response.error:
             raise QuorateError(response.error)
-        self._held_at = asked_at
-        return msgspec.json.decode(response.answer, type=kind)
+        self._ownership_confirmed_at = sent_at
+        return msgspec.json.decode(response.answer, type=response_type)
 
     # -- from the thread that listens ------------------------------------------------------------
 
@@ -86,7 +86,7 @@ class PipeStore(Store):
             self._polling = asyncio.ensure_future(self._context.function().poll())
         elif isinstance(message, wire.ShutdownRequested):
             self._context.function().waits.consider()
-        elif (future := self._asked.get(message.number)) is not None and not future.done():
+        elif (future := self._pending.get(message.number)) is not None and not future.done():
             future.set_result(message)
 
 
@@ -110,7 +110,7 @@ class ProcessSteps:
         self._context = context
         self._process = process
         self._store: Store | None = None  # created at the first step
-        self._answering: set[asyncio.Task[None]] = set()
+        self._request_tasks: set[asyncio.Task[None]] = set()
 
     def poll(self) -> None:
         """Tells the process that one of its waits may have ended."""
@@ -124,11 +124,11 @@ class ProcessSteps:
             message.job_number,
             message.attempt,
         ) == self._context.key:
-            task = asyncio.get_running_loop().create_task(self._answer(message))
-            self._answering.add(task)
-            task.add_done_callback(self._answering.discard)
+            task = asyncio.get_running_loop().create_task(self._handle_request(message))
+            self._request_tasks.add(task)
+            task.add_done_callback(self._request_tasks.discard)
 
-    async def _answer(self, message: wire.StoreRequest) -> None:
+    async def _handle_request(self, message: wire.StoreRequest) -> None:
         answer: MoveAnswer | StepsAnswer
         store = self._store = self._store or self._context.step_store()
         try:
@@ -142,12 +142,12 @@ class ProcessSteps:
                 answer = await store.read(message.after, news=message.news)
         except QuorateError as error:
             later_ms = retry_after_ms(error) if is_postponed(error) else None
-            response = str(error) or error.code
-            self._process.send(wire.StoreResponse(message.number, b"", response, later_ms))
+            error_text = str(error) or error.code
+            self._process.send(wire.StoreResponse(message.number, b"", error_text, later_ms))
             return
         self._process.send(wire.StoreResponse(message.number, msgspec.json.encode(answer)))
 
     def close(self) -> None:
         """Stops waiting for responses. Moves that were sent still reach the cluster."""
-        for task in self._answering:
+        for task in self._request_tasks:
             task.cancel()

@@ -32,5 +32,5 @@ class Engines(msgspec.Struct, frozen=True):
 
 def reached(containers: ContainerRules, engines: Engines) -> dict[str, bool]:
     """Returns for each engine whether it is configured."""
-    named = {name: bool(getattr(engines, name)) for name in Engines.__struct_fields__}
-    return {"container": bool(containers.images), **named}
+    configured = {name: bool(getattr(engines, name)) for name in Engines.__struct_fields__}
+    return {"container": bool(containers.images), **configured}

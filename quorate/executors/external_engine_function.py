@@ -24,8 +24,12 @@ class DelegatedFunction(Executor):
 
     def __init__(self, task: Task[Any], tools: Tools, job: Callable[[Tools], Any]) -> None:
         module = task.function.__module__
-        found = sys.modules.get(module)
-        if module == "__main__" or found is None or find(vars(found), task.name) is not task:
+        task_module = sys.modules.get(module)
+        if (
+            module == "__main__"
+            or task_module is None
+            or find(vars(task_module), task.name) is not task
+        ):
             raise TaskDefinitionError(
                 f"task {task.name} runs on an external engine, which must find it by "
                 f"importing {module}: define it at the top level of a module, not in the "
@@ -34,15 +38,15 @@ class DelegatedFunction(Executor):
         engine = job(tools)
         engine.needs_result = True
         self.staying = engine.staying
-        self._job: Executor = engine
+        self._engine_executor: Executor = engine
         program = [*PROGRAM, module, task.name]
         if "image" in task.runs_in:  # Override the image's own entrypoint.
-            self._asked = {"entrypoint": "python", **task.runs_in, "command": program}
+            self._base_request = {"entrypoint": "python", **task.runs_in, "command": program}
         else:
-            self._asked = {**task.runs_in, "command": ["python", *program]}
+            self._base_request = {**task.runs_in, "command": ["python", *program]}
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Starts the program. The payload is passed as unchanged text, because its whitespace
         carries flags (see `wire.parsing.flags_encoded_as_whitespace`)."""
-        asked = {**self._asked, "payload": bytes(payload).decode()}
-        return self._job.start(msgspec.json.encode(asked), get_context)
+        request = {**self._base_request, "payload": bytes(payload).decode()}
+        return self._engine_executor.start(msgspec.json.encode(request), get_context)

@@ -65,14 +65,14 @@ class ForkServer:
     Each forked process calls `serve` with its socket, and ends when that returns."""
 
     def __init__(self, serve: Callable[[socket.socket], None]) -> None:
-        self._requests, theirs = socket.socketpair()
+        self._requests, server_end = socket.socketpair()
         self._is_lost = False
         _flush()  # or every process would write the buffered text again
         self.pid = os.fork()
         if not self.pid:
             self._requests.close()
-            _exit_after(lambda: _Server(theirs, serve).run())
-        theirs.close()
+            _exit_after(lambda: _Server(server_end, serve).run())
+        server_end.close()
         self._requests.setblocking(False)
 
     async def fork(self, link: socket.socket) -> ForkedProcess | None:
@@ -80,12 +80,12 @@ class ForkServer:
         cannot; the caller then starts a new interpreter."""
         if self._is_lost:
             return None
-        own, theirs = socket.socketpair()
-        own.setblocking(False)
-        process = ForkedProcess(own)
+        worker_end, server_end = socket.socketpair()
+        worker_end.setblocking(False)
+        process = ForkedProcess(worker_end)
         try:
-            with theirs:
-                socket.send_fds(self._requests, [b"f"], [link.fileno(), theirs.fileno()])
+            with server_end:
+                socket.send_fds(self._requests, [b"f"], [link.fileno(), server_end.fileno()])
             await process.read_report()
         except ConnectionError:
             self._is_lost = True
@@ -97,7 +97,7 @@ class ForkServer:
             pass
         finally:
             if not process.pid:
-                own.close()
+                worker_end.close()
         return process if process.pid else None
 
 
@@ -107,28 +107,28 @@ class _Server:
         self._serve = serve
         self._reports: dict[int, socket.socket] = {}  # by process id
         self._selector = selectors.PollSelector()  # unlike epoll, it shares nothing with a child
-        self._woken, self._wake = socket.socketpair()
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._handlers = {number: signal.getsignal(number) for number in (*IGNORED, signal.SIGCHLD)}
 
     def run(self) -> None:
         """Forks and reaps processes until the worker has ended."""
         os.setsid()
-        nothing = os.open(os.devnull, os.O_RDONLY)
-        if nothing != 0:
-            os.dup2(nothing, 0)
-            os.close(nothing)
+        devnull = os.open(os.devnull, os.O_RDONLY)
+        if devnull != 0:
+            os.dup2(devnull, 0)
+            os.close(devnull)
         atexit._clear()  # the worker runs the exit handlers that the application has registered
         for number in IGNORED:
             signal.signal(number, signal.SIG_IGN)
-        self._wake.setblocking(False)
-        signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
+        self._wakeup_writer.setblocking(False)
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
         self._selector.register(self._requests, selectors.EVENT_READ)
-        self._selector.register(self._woken, selectors.EVENT_READ)
+        self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
         while True:
             for key, _ in self._selector.select():
-                if key.fileobj is self._woken:
-                    self._woken.recv(4096)
+                if key.fileobj is self._wakeup_reader:
+                    self._wakeup_reader.recv(4096)
                     self._reap()
                     continue
                 request, descriptors, _, _ = socket.recv_fds(self._requests, 1, 2)
@@ -152,7 +152,12 @@ class _Server:
         signal.set_wakeup_fd(-1)
         for number, handler in self._handlers.items():
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
-        for each in (self._requests, self._woken, self._wake, *self._reports.values()):
+        for each in (
+            self._requests,
+            self._wakeup_reader,
+            self._wakeup_writer,
+            *self._reports.values(),
+        ):
             each.close()
         link.set_inheritable(False)
         with suppress(ConnectionError):  # the worker has ended, or no longer needs this process

@@ -42,7 +42,7 @@ TRANSIENT_STATUSES = {
 _TOKEN = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)  # of RFC 9110, for names and methods
 # The client computes the framing headers itself, and decodes only these encodings. Other values
 # appear when people copy a browser's headers.
-_COUNTED = ("content-length", "transfer-encoding")
+_FRAMING_HEADERS = ("content-length", "transfer-encoding")
 _ENCODINGS = frozenset(["gzip", "deflate", "identity"])
 
 
@@ -102,13 +102,13 @@ class Http(Executor):
     async def start(self, payload: bytes, get_context: GetContext) -> dict[str, Any]:
         """Sends the request, and returns {"status": 200, "body": JSON or text}. A long body is cut,
         and marked with "truncated": true."""
-        asked: HttpPayload = read_payload(payload, _decoder, "http")
+        request: HttpPayload = read_payload(payload, _decoder, "http")
         context = get_context()
         stored = payload
         if isinstance(payload, FilledPayload):
-            stored, asked.url = payload.stored, _address(payload, asked.url)
+            stored, request.url = payload.stored, _address(payload, request.url)
         headers = {
-            "Idempotency-Key": _request_key(context.job_id, stored),
+            "Idempotency-Key": _idempotency_key(context.job_id, stored),
             "X-Quorate-Job": context.job_id,
             "X-Quorate-Attempt": str(context.attempt),
         }
@@ -117,88 +117,89 @@ class Http(Executor):
                 headers[f"X-Quorate-{name.replace('_', '-').title()}"] = value
         if context.traceparent:
             headers["traceparent"] = context.traceparent
-        data = None if asked.body is None else asked.body.encode()
-        if asked.json is not msgspec.UNSET:
-            data = msgspec.json.encode(asked.json)
+        data = None if request.body is None else request.body.encode()
+        if request.json is not msgspec.UNSET:
+            data = msgspec.json.encode(request.json)
             headers["Content-Type"] = "application/json"
-        headers.update(_sent(asked.headers))
-        method = asked.method.upper()
+        headers.update(_headers_to_send(request.headers))
+        method = request.method.upper()
         try:
-            answer = await self._tools.outgoing().send(
+            response = await self._tools.outgoing().send(
                 method,
-                asked.url,
+                request.url,
                 data=data,
                 headers=headers,
                 bytes_max=BODY_BYTES_MAX,
-                follows=asked.expect_status is None,  # else a 3xx may be what is expected
+                follows=request.expect_status is None,  # else a 3xx may be what is expected
             )
         except NotAllowed as error:
-            raise HttpRefused(masked(f"{method} {asked.url} failed: {error}")) from error
+            raise HttpRefused(masked(f"{method} {request.url} failed: {error}")) from error
         except NotAnswered as error:
-            text = masked(f"{method} {asked.url}: {error}")
+            text = masked(f"{method} {request.url}: {error}")
             if isinstance(error, NotReadable) and method in ("POST", "PATCH"):
                 raise HttpRefused(
                     f"{text}; the job is not retried, because the server has already received the "
                     "request"
                 ) from error
             raise HttpFailed(text) from error
-        context.log(f"{asked.method} {masked(asked.url)} -> {answer.status}")
-        if not asked.expects(answer.status):
-            _refuse(asked, answer)
-        return {"status": answer.status, **_body_fields(answer)}
+        context.log(f"{request.method} {masked(request.url)} -> {response.status}")
+        if not request.expects(response.status):
+            _raise_for_status(request, response)
+        return {"status": response.status, **_body_fields(response)}
 
 
 class _Address(msgspec.Struct):
     url: msgspec.Raw
 
 
-def _address(payload: FilledPayload, filled: str) -> str:
+def _address(payload: FilledPayload, resolved_url: str) -> str:
     """Returns the URL with its secrets filled in, each escaped for its position."""
     if not payload.by_name:
-        return filled
+        return resolved_url
     stored = bytes(msgspec.json.decode(payload.stored, type=_Address).url)
     # Decoding makes quoted text look like a reference, so the references are labelled first.
     label = os.urandom(8).hex()
     labelled = references.filled(stored, {n: f"{label}<{n}>".encode() for n in payload.by_name})
     if labelled == stored:
-        return filled
+        return resolved_url
     pattern = re.compile(f"{label}<({references.NAME})>")
     return filled_url(msgspec.json.decode(labelled, type=str), payload.by_name.__getitem__, pattern)
 
 
-def _sent(headers: dict[str, str]) -> dict[str, str]:
+def _headers_to_send(headers: dict[str, str]) -> dict[str, str]:
     """Returns the payload's headers, without those that set the body's length or accept an
     unsupported encoding. Values are stripped, because secrets often end with a line break."""
     return {
         name: value.strip()
         for name, value in headers.items()
-        if name.lower() not in _COUNTED and (name.lower() != "accept-encoding" or _is_read(value))
+        if name.lower() not in _FRAMING_HEADERS
+        and (name.lower() != "accept-encoding" or _are_supported_encodings(value))
     }
 
 
-def _is_read(encodings: str) -> bool:
+def _are_supported_encodings(encodings: str) -> bool:
     names = (each.partition(";")[0].strip().lower() for each in encodings.split(","))
     return _ENCODINGS.issuperset(names)
 
 
-def _request_key(job_id: str, payload: bytes) -> str:
+def _idempotency_key(job_id: str, payload: bytes) -> str:
     """Returns the Idempotency-Key, which is the same in all attempts. The payload's hash separates
     jobs of different clusters that have the same id."""
     return f"{job_id}-{blake2b(payload, digest_size=8).hexdigest()}"
 
 
-def _refuse(asked: HttpPayload, answer: Answer) -> None:
-    status, excerpt = answer.status, _text(answer)[:200]
-    text = masked(f"{asked.method} {asked.url} answered {status}: {excerpt}".rstrip(": "))
+def _raise_for_status(request: HttpPayload, response: Answer) -> None:
+    status, excerpt = response.status, _decode_body(response)[:200]
+    text = masked(f"{request.method} {request.url} answered {status}: {excerpt}".rstrip(": "))
     if 400 <= status < 500 and status not in TRANSIENT_STATUSES:
         raise HttpRefused(text)
-    raise HttpFailed(text, retry_after_seconds(answer.headers.get("Retry-After")))
+    raise HttpFailed(text, retry_after_seconds(response.headers.get("Retry-After")))
 
 
-def _body_fields(answer: Answer) -> dict[str, Any]:
-    text = _text(answer)
-    value = _value(text, answer.content_type)
-    if not answer.is_cut and len(msgspec.json.encode(value)) <= BODY_BYTES_MAX:
+def _body_fields(response: Answer) -> dict[str, Any]:
+    text = _decode_body(response)
+    value = _parse_body(text, response.content_type)
+    if not response.is_cut and len(msgspec.json.encode(value)) <= BODY_BYTES_MAX:
         return {"body": value}
     # Escapes make the JSON longer.
     while (size := len(msgspec.json.encode(text))) > BODY_BYTES_MAX:
@@ -206,17 +207,17 @@ def _body_fields(answer: Answer) -> dict[str, Any]:
     return {"body": text, "truncated": True}
 
 
-def _text(answer: Answer) -> str:
+def _decode_body(response: Answer) -> str:
     """Decodes the body with the response's charset, or with UTF-8 if that is unusable."""
-    charset = answer.charset.lower()
+    charset = response.charset.lower()
     if charset != "punycode":  # a Python codec that can take seconds
         with suppress(LookupError, UnicodeError):
-            return safe(answer.body.decode(charset, "replace").removeprefix("\ufeff"))
-    return answer.body.decode(errors="replace")
+            return safe(response.body.decode(charset, "replace").removeprefix("\ufeff"))
+    return response.body.decode(errors="replace")
 
 
-def _value(text: str, kind: str) -> Any:
-    is_json = kind == "application/json" or kind.endswith("+json")
+def _parse_body(text: str, content_type: str) -> Any:
+    is_json = content_type == "application/json" or content_type.endswith("+json")
     if is_json and not is_too_deep(f"[{text}]".encode()):  # The output adds one level of nesting.
         try:
             return msgspec.json.decode(text)

@@ -43,34 +43,34 @@ class PoolProcess:
         self._tools = tools
         self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._exit: asyncio.Task[object] | None = None  # waits for the end of the process
-        self._enclosure: SandboxResources | None = None  # its part of the sandbox
+        self._sandbox_resources: SandboxResources | None = None  # its part of the sandbox
         self._reader: asyncio.StreamReader | None = None
         self._writer: asyncio.StreamWriter | None = None
 
     async def start(self, modules: list[str]) -> None:
         """Starts the process, and waits until it has imported the tasks. Raises ProcessGone."""
-        own, other = socket.socketpair()
+        worker_end, child_end = socket.socketpair()
         try:
-            with other:
+            with child_end:
                 sandbox = self._tools.sandbox
-                self._enclosure = None if sandbox is None else sandbox.open()
+                self._sandbox_resources = None if sandbox is None else sandbox.open()
                 server = self._tools.fork_server if sandbox is None else None
-                forked = await server.fork(other) if server is not None else None
-                self._process = forked or self._spawn(other.fileno())
+                forked = await server.fork(child_end) if server is not None else None
+                self._process = forked or self._spawn(child_end.fileno())
         except BaseException:
-            own.close()
-            if self._enclosure is not None:
-                self._enclosure.close()
+            worker_end.close()
+            if self._sandbox_resources is not None:
+                self._sandbox_resources.close()
             raise
         self._tools.begun(self._process.pid)
-        self._reader, self._writer = await asyncio.open_connection(sock=own)
+        self._reader, self._writer = await asyncio.open_connection(sock=worker_end)
         main_path = str(Path(getattr(sys.modules["__main__"], "__file__", None) or "").absolute())
         log_level = logging.getLogger().getEffectiveLevel()
         tools = self._tools
-        how = (log_level, is_json(), tools.log_prints, tools.confinement())
-        begin = wire.Begin(modules, main_path, sys.path, *how, tools.nodes, tools.measures)
+        settings = (log_level, is_json(), tools.log_prints, tools.confinement())
+        begin = wire.Begin(modules, main_path, sys.path, *settings, tools.nodes, tools.measures)
         begin.is_forked, begin.mark = forked is not None, tools.mark
-        begin.sandbox = None if self._enclosure is None else self._enclosure.policy
+        begin.sandbox = None if self._sandbox_resources is None else self._sandbox_resources.policy
         self.send(begin)
         try:
             async with asyncio.timeout(START_SECONDS):
@@ -91,17 +91,17 @@ class PoolProcess:
         """The id of its process group, or 0 before it has started."""
         return 0 if self._process is None else self._process.pid
 
-    def _spawn(self, number: int) -> subprocess.Popen[bytes]:
+    def _spawn(self, descriptor: int) -> subprocess.Popen[bytes]:
         env = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         env |= dict([self._tools.mark.split("=")] if self._tools.mark else ())
-        if self._enclosure is not None:
+        if self._sandbox_resources is not None:
             from .sandbox_folders_and_cgroups import CREDENTIALS
 
             env = {name: value for name, value in env.items() if name not in CREDENTIALS}
-            env["TMPDIR"] = self._enclosure.folder
+            env["TMPDIR"] = self._sandbox_resources.folder
         return subprocess.Popen(
-            [sys.executable, "-c", PROGRAM, str(number)],
-            pass_fds=(number,),
+            [sys.executable, "-c", PROGRAM, str(descriptor)],
+            pass_fds=(descriptor,),
             stdin=subprocess.DEVNULL,
             env=env,
             start_new_session=True,
@@ -120,11 +120,11 @@ class PoolProcess:
             body = await self._reader.readexactly(*wire.LENGTH.unpack(head))
         except (asyncio.IncompleteReadError, ConnectionError):
             await self.end()
-            raise ProcessGone(self._how()) from None
+            raise ProcessGone(self._describe_exit()) from None
         message: wire.ToWorker = wire.read_by_worker(body)
         return message
 
-    def _how(self) -> str:
+    def _describe_exit(self) -> str:
         code = self._process.returncode if self._process is not None else None
         if code is not None and code < 0:
             with contextlib.suppress(ValueError):
@@ -157,14 +157,14 @@ class PoolProcess:
                 else asyncio.to_thread(process.wait)
             )
             self._exit = asyncio.create_task(ended)
-        waiting = self._exit
+        exit_task = self._exit
         try:
-            await asyncio.wait((waiting,), timeout=seconds)
+            await asyncio.wait((exit_task,), timeout=seconds)
         finally:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
-        await asyncio.shield(waiting)
+        await asyncio.shield(exit_task)
         self._tools.ended(process.pid)
-        enclosure, self._enclosure = self._enclosure, None
-        if enclosure is not None:
-            await asyncio.shield(asyncio.to_thread(enclosure.close))
+        resources, self._sandbox_resources = self._sandbox_resources, None
+        if resources is not None:
+            await asyncio.shield(asyncio.to_thread(resources.close))

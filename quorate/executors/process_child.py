@@ -183,8 +183,8 @@ class Process:
         threading.Thread(target=self._listen, name="quorate-link", daemon=True).start()
         while (job := self._jobs.get()) is not None:
             with around_job():
-                ended = self._run(find(modules[job.module], job.name), job)
-            self._port.send(ended)
+                outcome = self._run(find(modules[job.module], job.name), job)
+            self._port.send(outcome)
         for app in apps:
             app.hooks.stop_process()
 
@@ -267,7 +267,7 @@ class Process:
         except ThreadStopped:
             return wire.Halted()
         except BaseException as error:  # sys.exit() in a task ends the job, not the process
-            return _failed(error, task, context, self._mask)
+            return _failure_message(error, task, context, self._mask)
         finally:
             close_line(context)
             context.keep_log("")
@@ -283,7 +283,9 @@ def _stop_alarm() -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
-def _failed(error: BaseException, task: Task[Any], context: Context, mask: Mask) -> wire.Failed:
+def _failure_message(
+    error: BaseException, task: Task[Any], context: Context, mask: Mask
+) -> wire.Failed:
     error_type, message = safe(type_name(error)), safe(text_of(error))
     if is_postponed(error):
         return wire.Failed(error_type, message, True, "", retry_after_ms(error), True)
@@ -341,11 +343,11 @@ def find(names: Mapping[str, Any], name: str) -> Task[Any] | None:
     return None
 
 
-def _apps(names: Mapping[str, Any]) -> dict[Scheduler, None]:
+def _apps(namespace: Mapping[str, Any]) -> dict[Scheduler, None]:
     """Returns the applications in a module's namespace, and those of the tasks in it."""
-    tasks = (value.task if isinstance(value, Step) else value for value in names.values())
-    found = (task.app if isinstance(task, Task) else task for task in tasks)
-    apps = (scheduler_of(each, str(names.get("__name__"))) for each in [*found])
+    tasks = (value.task if isinstance(value, Step) else value for value in namespace.values())
+    candidates = (task.app if isinstance(task, Task) else task for task in tasks)
+    apps = (scheduler_of(each, str(namespace.get("__name__"))) for each in [*candidates])
     return dict.fromkeys(app for app in apps if app is not None)
 
 

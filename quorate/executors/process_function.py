@@ -67,9 +67,9 @@ class ProcessFunction(Executor):
                 f"{self._module}: define it there, not in a function that is called later"
             )
         tools.processes().modules.add(self._module)
-        first = task.app.name.partition(":")[0] or task.app.module
-        if first in sys.modules and first != "__main__":
-            tools.processes().first_modules.add(first)
+        app_module = task.app.name.partition(":")[0] or task.app.module
+        if app_module in sys.modules and app_module != "__main__":
+            tools.processes().first_modules.add(app_module)
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Runs the job in a pool process, which also decodes the payload."""
@@ -82,33 +82,37 @@ class ProcessFunction(Executor):
         except ProcessGone as error:
             raise ProcessCrashed(str(error)) from None
         except asyncio.CancelledError:
-            kind = asyncio.CancelledError if pool.is_broken else NeverStarted
-            raise kind("the job was cancelled while no process was ready for it") from None
-        where: list[str] = []
+            error_class = asyncio.CancelledError if pool.is_broken else NeverStarted
+            raise error_class("the job was cancelled while no process was ready for it") from None
+        timeout_stacks: list[str] = []
         try:
-            ended = await self._converse(process, payload, context, where)
+            outcome = await self._run_in_process(process, payload, context, timeout_stacks)
         except ProcessGone as error:
             await pool.drop(process)
             raise ProcessCrashed(str(error)) from None
         except asyncio.CancelledError:
             await asyncio.shield(pool.drop(process))
-            raise asyncio.CancelledError from (Stopped(where[0]) if where else None)
+            raise asyncio.CancelledError from (
+                Stopped(timeout_stacks[0]) if timeout_stacks else None
+            )
         except BaseException:
             await asyncio.shield(pool.drop(process))
             raise
         pool.release(process)
-        if isinstance(ended, wire.Halted):
+        if isinstance(outcome, wire.Halted):
             if not context.cancelled:  # Only the function knew that its job is cancelled.
                 context.begin_clean_up()
-            raise asyncio.CancelledError from (Stopped(where[0]) if where else None)
-        if isinstance(ended, wire.Restarted):
-            raise BeginAgain(msgspec.Raw(ended.payload))
-        if isinstance(ended, wire.Failed):
-            raise (RemoteError if ended.retryable else FinalRemoteError)(ended)
-        return None if ended.output is None else msgspec.Raw(ended.output)
+            raise asyncio.CancelledError from (
+                Stopped(timeout_stacks[0]) if timeout_stacks else None
+            )
+        if isinstance(outcome, wire.Restarted):
+            raise BeginAgain(msgspec.Raw(outcome.payload))
+        if isinstance(outcome, wire.Failed):
+            raise (RemoteError if outcome.retryable else FinalRemoteError)(outcome)
+        return None if outcome.output is None else msgspec.Raw(outcome.output)
 
-    async def _converse(
-        self, process: PoolProcess, payload: bytes, context: Context, where: list[str]
+    async def _run_in_process(
+        self, process: PoolProcess, payload: bytes, context: Context, timeout_stacks: list[str]
     ) -> wire.Ended:
         left_seconds = max(context.stop_at - time.monotonic(), 0.001) if context.stop_at else 0.0
         process.send(
@@ -131,7 +135,7 @@ class ProcessFunction(Executor):
                 context.logical_time,
             )
         )
-        stop_task = asyncio.create_task(self._pass_on_stop(process, context))
+        stop_task = asyncio.create_task(self._forward_stop(process, context))
         steps = context.in_process = ProcessSteps(context, process)
         try:
             while True:
@@ -139,23 +143,23 @@ class ProcessFunction(Executor):
                 if isinstance(message, wire.Ended):
                     return message
                 if isinstance(message, wire.TimeoutStack):
-                    where += [message.text] if message.text else []
+                    timeout_stacks += [message.text] if message.text else []
                 elif isinstance(message, wire.StoreRequest):
                     steps.ask(message)
                 elif isinstance(message, wire.Suspended):
                     context.leave([])
                 else:
-                    await _report(message, context)
+                    await _forward_report(message, context)
         finally:
             stop_task.cancel()
             steps.close()
 
-    async def _pass_on_stop(self, process: PoolProcess, context: Context) -> None:
+    async def _forward_stop(self, process: PoolProcess, context: Context) -> None:
         await context.wait_cancelled()
         process.send(wire.Stop(context.stop_reason or "cancelled"))
 
 
-async def _report(message: wire.ToWorker, context: Context) -> None:
+async def _forward_report(message: wire.ToWorker, context: Context) -> None:
     """Passes a report from the process on to the job's context."""
     if isinstance(message, wire.ProgressReport):
         context.progress(message.fraction, message.message)

@@ -42,74 +42,78 @@ class ProcessPool:
         # circular imports may work in only one order.
         self.first_modules: set[str] = set()
         self._tools = tools
-        self._warm = 0
+        self._min_size = 0
         self._idle: deque[PoolProcess] = deque()
-        self._all: set[PoolProcess] = set()
-        self._coming = 0  # spare processes that are starting
-        self._waiting = 0  # jobs that wait for a process
+        self._processes: set[PoolProcess] = set()
+        self._starting_count = 0  # spare processes that are starting
+        self._waiter_count = 0  # jobs that wait for a process
         self._changed = asyncio.Event()
         self.is_broken = False  # The last start of a process failed.
-        self._is_leaving = False
+        self._is_shutting_down = False
         self._background: set[asyncio.Task[None]] = set()
 
     async def take(self) -> PoolProcess:
         """Returns an idle process, or starts one. Raises ProcessGone."""
         while not self._idle:
-            if self._waiting >= self._coming and len(self._all) < max(self._tools.slots, 1):
+            if self._waiter_count >= self._starting_count and len(self._processes) < max(
+                self._tools.slots, 1
+            ):
                 return await self._start_for_job()
             self._changed.clear()  # Wait until one has started or becomes free.
-            self._waiting += 1
+            self._waiter_count += 1
             try:
                 await self._changed.wait()
             finally:
-                self._waiting -= 1
+                self._waiter_count -= 1
         return self._idle.pop()  # the most recently used
 
     async def _start_for_job(self) -> PoolProcess:
         """Starts a process for a job. If the job is stopped first, the process joins the pool."""
         starting = asyncio.ensure_future(self._start())
         try:
-            await asyncio.wait((starting,))  # `shield` would duplicate the error log of `_keep`.
+            await asyncio.wait(
+                (starting,)
+            )  # `shield` would duplicate the error log of `_add_when_started`.
             return starting.result()
         except asyncio.CancelledError:
-            self._in_background(self._keep(starting))
+            self._in_background(self._add_when_started(starting))
             raise
 
-    async def _keep(self, starting: Awaitable[PoolProcess]) -> None:
-        self._coming += 1
+    async def _add_when_started(self, starting: Awaitable[PoolProcess]) -> None:
+        self._starting_count += 1
         try:
             self._put_back(await starting)
         except ProcessGone as error:
             self._log_broken(error)
         finally:
-            self._coming -= 1
+            self._starting_count -= 1
             self._changed.set()
 
     async def _start(self) -> PoolProcess:
         process = PoolProcess(self._tools)
-        self._all.add(process)
+        self._processes.add(process)
         try:
-            rest = self.modules - self.first_modules
-            await process.start([*sorted(self.first_modules), *sorted(rest)])
+            other_modules = self.modules - self.first_modules
+            await process.start([*sorted(self.first_modules), *sorted(other_modules)])
         except BaseException:
             await asyncio.shield(self.drop(process))
             raise
         self.is_broken = False
-        if self._is_leaving:
+        if self._is_shutting_down:
             process.send(wire.ShutdownRequested())
         return process
 
     async def warm(self, count: int) -> None:
         """Keeps `count` processes running from now on, so that jobs need not wait for a start."""
-        self._warm = count
-        await asyncio.gather(*(self._add() for _ in range(count - len(self._all))))
+        self._min_size = count
+        await asyncio.gather(*(self._add() for _ in range(count - len(self._processes))))
 
     async def _add(self) -> None:
-        await self._keep(self._start())
+        await self._add_when_started(self._start())
 
     def _log_broken(self, error: ProcessGone) -> None:
         """Logs once that processes cannot start. Each job will still try, and fail."""
-        if not self._is_leaving and not self.is_broken:
+        if not self._is_shutting_down and not self.is_broken:
             self.is_broken = True
             logger.error("this worker cannot start processes for jobs: %s", error)
 
@@ -121,7 +125,7 @@ class ProcessPool:
         """Returns a process to the pool after its job, or retires it."""
         process.jobs += 1
         if self._needs_recycling(process):
-            self._leave(process)
+            self._remove(process)
             self._in_background(process.end(RETIRE_SECONDS))
         else:
             self._put_back(process)
@@ -146,14 +150,18 @@ class ProcessPool:
         try:
             await process.end()
         finally:
-            self._leave(process)
+            self._remove(process)
 
-    def _leave(self, process: PoolProcess) -> None:
+    def _remove(self, process: PoolProcess) -> None:
         """Removes the process, and replaces it if the pool is below its minimum. A process that
         never became ready is not replaced, because the next one would fail too."""
-        self._all.discard(process)
+        self._processes.discard(process)
         self._changed.set()
-        if process.is_ready and len(self._all) < self._warm and not self._is_leaving:
+        if (
+            process.is_ready
+            and len(self._processes) < self._min_size
+            and not self._is_shutting_down
+        ):
             self._in_background(self._add())
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
@@ -168,19 +176,19 @@ class ProcessPool:
 
     def notify_shutdown(self) -> None:
         """Tells all processes that the worker is shutting down."""
-        self._is_leaving = True
-        for process in self._all:
+        self._is_shutting_down = True
+        for process in self._processes:
             process.send(wire.ShutdownRequested())
 
     async def close(self) -> None:
         """Ends all processes. Idle ones get time to exit by themselves."""
-        self._is_leaving = True
+        self._is_shutting_down = True
         idle = set(self._idle)
         self._idle.clear()
-        for process in self._all:
+        for process in self._processes:
             self._in_background(process.end(LEAVE_SECONDS if process in idle else 0.0))
         if self._background:
             _, late = await asyncio.wait(self._background, timeout=LEAVE_SECONDS + 1.0)
             for task in late:
                 task.cancel()
-        self._all.clear()
+        self._processes.clear()

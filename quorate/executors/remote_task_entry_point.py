@@ -52,18 +52,18 @@ class InProcessWorker:
             if isinstance(message, wire.Ready) and not message.error:
                 # The function's log records arrive through its context.
                 logging.getLogger().handlers[:] = [logging.NullHandler()]
-                self.send(self._run(module, name))
+                self.send(self._run_message(module, name))
             elif isinstance(message, wire.Ready):
                 self._fail("", f"The engine cannot import {module}: {message.error}", retry=False)
                 break
             elif isinstance(message, wire.Ended):
-                self._end(message)
+                self._report_outcome(message)
                 break
             else:
                 self._handle(message)
         self._link.shutdown(socket.SHUT_RDWR)
 
-    def _run(self, module: str, name: str) -> wire.Run:
+    def _run_message(self, module: str, name: str) -> wire.Run:
         job = self._job
         failures, retries = (
             int(os.environ.get(name) or 0) for name in ("QUORATE_FAILURES", "QUORATE_MAX_RETRIES")
@@ -85,27 +85,29 @@ class InProcessWorker:
         elif isinstance(message, wire.StoreRequest):
             self.send(wire.StoreResponse(message.number, b"", NO_STEPS))
 
-    def _end(self, ended: wire.Ended) -> None:
-        if isinstance(ended, wire.Done):
-            output = None if ended.output is None else json.loads(ended.output)
+    def _report_outcome(self, outcome: wire.Ended) -> None:
+        if isinstance(outcome, wire.Done):
+            output = None if outcome.output is None else json.loads(outcome.output)
             self._job.result(output)
             self.exit_code = 0
-        elif isinstance(ended, wire.Failed):
-            if ended.traceback:
-                self._job.log(ended.traceback)
-            retry: bool | float = ended.retryable
-            if retry and ended.retry_after_ms is not None:
-                retry = ended.retry_after_ms / 1000
-            self._fail(ended.error_type, ended.message, retry=retry, postpones=ended.postpones)
-        elif isinstance(ended, wire.Restarted):
+        elif isinstance(outcome, wire.Failed):
+            if outcome.traceback:
+                self._job.log(outcome.traceback)
+            retry: bool | float = outcome.retryable
+            if retry and outcome.retry_after_ms is not None:
+                retry = outcome.retry_after_ms / 1000
+            self._fail(
+                outcome.error_type, outcome.message, retry=retry, postpones=outcome.postpones
+            )
+        elif isinstance(outcome, wire.Restarted):
             self._fail("BeginAgain", NO_STEPS, retry=False)
         else:
             self.exit_code = STOPPED
 
     def _fail(
-        self, kind: str, message: str, *, retry: bool | float, postpones: bool = False
+        self, error_type: str, message: str, *, retry: bool | float, postpones: bool = False
     ) -> None:
-        self._job.say("failure", [kind, message, retry, postpones])
+        self._job.say("failure", [error_type, message, retry, postpones])
 
     def _read(self) -> Any:
         body = wire.receive(self._link)
@@ -120,15 +122,15 @@ class InProcessWorker:
 
 def main() -> int:
     module, name = sys.argv[1:]
-    ours, theirs = socket.socketpair()
-    here = InProcessWorker(ours, attach())
-    signal.signal(signal.SIGTERM, here.stop)
-    thread = threading.Thread(target=here.serve, args=(module, name), daemon=True)
+    worker_end, process_end = socket.socketpair()
+    worker = InProcessWorker(worker_end, attach())
+    signal.signal(signal.SIGTERM, worker.stop)
+    thread = threading.Thread(target=worker.serve, args=(module, name), daemon=True)
     thread.start()
-    with theirs:
-        Process(theirs).serve()
+    with process_end:
+        Process(process_end).serve()
     thread.join()
-    return here.exit_code
+    return worker.exit_code
 
 
 if __name__ == "__main__":

@@ -102,8 +102,8 @@ def confine(limits: dict[str, int]) -> None:
         ("open_files", resource.RLIMIT_NOFILE),
         ("file_bytes", resource.RLIMIT_FSIZE),
     ):
-        if most := limits.get(name, 0):
-            _limit(kind, most, most)
+        if limit := limits.get(name, 0):
+            _set_rlimit(kind, limit, limit)
     if seconds := limits.get("cpu_seconds", 0):
         limit_cpu(seconds)
 
@@ -111,30 +111,32 @@ def confine(limits: dict[str, int]) -> None:
 def limit_cpu(seconds: int) -> None:
     """Allows `seconds` more CPU time, after which SIGXCPU is sent. A pool process calls it per
     job."""
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    _limit(resource.RLIMIT_CPU, int(used.ru_utime + used.ru_stime) + seconds, None)
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    _set_rlimit(resource.RLIMIT_CPU, int(usage.ru_utime + usage.ru_stime) + seconds, None)
 
 
-def _limit(kind: int, soft: int, hard: int | None) -> None:
+def _set_rlimit(kind: int, soft: int, hard: int | None) -> None:
     """Sets a resource limit, but never above the existing hard limit."""
-    _, most = resource.getrlimit(kind)
-    if most != resource.RLIM_INFINITY:
-        soft = min(soft, most)
-        hard = most if hard is None else min(hard, most)
+    _, current_hard = resource.getrlimit(kind)
+    if current_hard != resource.RLIM_INFINITY:
+        soft = min(soft, current_hard)
+        hard = current_hard if hard is None else min(hard, current_hard)
     resource.setrlimit(kind, (soft, resource.RLIM_INFINITY if hard is None else hard))
 
 
-def _call(what: str, result: int) -> int:
+def _check_syscall(error_prefix: str, result: int) -> int:
     if result < 0:
         number = ctypes.get_errno()
-        raise OSError(number, f"{what}: {os.strerror(number)}")
+        raise OSError(number, f"{error_prefix}: {os.strerror(number)}")
     return result
 
 
 def landlock_version() -> int:
     """Returns the kernel's Landlock version. Raises OSError if Landlock is unavailable."""
     libc = ctypes.CDLL(None, use_errno=True)
-    return _call("Landlock is not available", libc.syscall(CREATE_RULESET, None, 0, ASK_VERSION))
+    return _check_syscall(
+        "Landlock is not available", libc.syscall(CREATE_RULESET, None, 0, ASK_VERSION)
+    )
 
 
 def knows_system_calls() -> bool:
@@ -152,7 +154,7 @@ def isolate(policy: Policy) -> None:
         is_needed = any(is_within(path, SHARED_MEMORY) for path in (*write, *policy["read"]))
         if not is_needed and _mount_shared_memory(libc):
             write.append(SHARED_MEMORY)
-    _call("cannot forbid new privileges", libc.prctl(NO_NEW_PRIVILEGES, 1, 0, 0, 0))
+    _check_syscall("cannot forbid new privileges", libc.prctl(NO_NEW_PRIVILEGES, 1, 0, 0, 0))
     _restrict_access(libc, policy, write)
     if knows_system_calls():
         _filter_system_calls(libc, policy)
@@ -165,25 +167,25 @@ def isolate(policy: Policy) -> None:
     _drop_capabilities(libc)
 
 
-def _write(path: str, text: str, what: str) -> None:
+def _write(path: str, text: str, error_prefix: str) -> None:
     try:
         with open(path, "w") as file:  # noqa: PTH123 - pathlib loads slowly
             file.write(text)
     except OSError as error:
-        raise OSError(error.errno, f"{what}: {error.strerror}") from None
+        raise OSError(error.errno, f"{error_prefix}: {error.strerror}") from None
 
 
 def _enter_namespaces(libc: ctypes.CDLL) -> None:
     """Gives the process an empty network, and its own IPC objects and mounts. Without root, that
     needs a user namespace."""
-    flags, what = NEW_NETWORK | NEW_IPC | NEW_MOUNTS, "cannot create a network namespace"
+    flags, error_prefix = NEW_NETWORK | NEW_IPC | NEW_MOUNTS, "cannot create a network namespace"
     if libc.unshare(flags) == 0:
         return
     user, group = os.geteuid(), os.getegid()
-    _call(what, libc.unshare(flags | NEW_USER))
-    _write("/proc/self/setgroups", "deny", what)
-    _write("/proc/self/uid_map", f"{user} {user} 1", what)
-    _write("/proc/self/gid_map", f"{group} {group} 1", what)
+    _check_syscall(error_prefix, libc.unshare(flags | NEW_USER))
+    _write("/proc/self/setgroups", "deny", error_prefix)
+    _write("/proc/self/uid_map", f"{user} {user} 1", error_prefix)
+    _write("/proc/self/gid_map", f"{group} {group} 1", error_prefix)
 
 
 def _mount_shared_memory(libc: ctypes.CDLL) -> bool:
@@ -205,19 +207,24 @@ def _restrict_access(libc: ctypes.CDLL, policy: Policy, write: list[str]) -> Non
     sockets that it has created itself."""
     abi = policy["abi"]
     handled = sum(rights for rights, since in RIGHTS_SINCE.items() if abi >= since)
-    asked = struct.pack("=QQQ", handled, 0, SCOPES if abi >= SCOPES_SINCE else 0)
-    rules = _call("Landlock is not available", libc.syscall(CREATE_RULESET, asked, len(asked), 0))
+    ruleset_attr = struct.pack("=QQQ", handled, 0, SCOPES if abi >= SCOPES_SINCE else 0)
+    ruleset_fd = _check_syscall(
+        "Landlock is not available",
+        libc.syscall(CREATE_RULESET, ruleset_attr, len(ruleset_attr), 0),
+    )
 
     def allow(path: str, rights: int) -> None:
         try:
-            place = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+            path_fd = os.open(path, os.O_PATH | os.O_NOFOLLOW)
         except OSError:  # A path that is missing or out of reach needs no rule.
             return
-        rights &= handled if stat.S_ISDIR(os.fstat(place).st_mode) else handled & FILE_RIGHTS
+        rights &= handled if stat.S_ISDIR(os.fstat(path_fd).st_mode) else handled & FILE_RIGHTS
         if rights:
-            rule = struct.pack("=Qi", rights, place)
-            _call(f"cannot allow {path}", libc.syscall(ADD_RULE, rules, RULE_PATH, rule, 0))
-        os.close(place)
+            rule = struct.pack("=Qi", rights, path_fd)
+            _check_syscall(
+                f"cannot allow {path}", libc.syscall(ADD_RULE, ruleset_fd, RULE_PATH, rule, 0)
+            )
+        os.close(path_fd)
 
     # The worker has resolved these paths. If one is a link now, a job may have redirected it.
     listed, read, write = (
@@ -230,15 +237,15 @@ def _restrict_access(libc: ctypes.CDLL, policy: Policy, write: list[str]) -> Non
         allow(path, READ_DIR)
     for path in read:
         allow(path, READ_DIR)
-        for part in _without(path, hidden):
+        for part in _paths_excluding(path, hidden):
             allow(part, READ_FILE | EXECUTE)
     for path in (*write, *DEVICES):
         allow(path, ~(MAKE_DEVICES | RESOLVE_UNIX))
-    _call("Landlock is not available", libc.syscall(RESTRICT_SELF, rules, 0))
-    os.close(rules)
+    _check_syscall("Landlock is not available", libc.syscall(RESTRICT_SELF, ruleset_fd, 0))
+    os.close(ruleset_fd)
 
 
-def _without(path: str, hidden: list[str]) -> Iterator[str]:
+def _paths_excluding(path: str, hidden: list[str]) -> Iterator[str]:
     """Yields the paths that cover `path` except for the hidden ones and other jobs' folders.
     Landlock can only allow, so a folder that contains a hidden path is allowed entry by entry."""
     inside = [each for each in hidden if is_within(each, path)]
@@ -254,17 +261,17 @@ def _without(path: str, hidden: list[str]) -> Iterator[str]:
         for entry in entries:
             is_hidden = entry.inode() in inodes or entry.name.startswith(FOLDER_PREFIX)
             if not (is_hidden or entry.is_symlink()):
-                yield from _without(entry.path, inside)
+                yield from _paths_excluding(entry.path, inside)
 
 
 def _filter_system_calls(libc: ctypes.CDLL, policy: Policy) -> None:
     """Installs the seccomp filter. It denies the sockets that neither a namespace nor Landlock
     confines, and the system calls that bypass both: io_uring, key rings and `prlimit` on another
     process."""
-    code, socket, socketpair, prlimit, key_rings, ipc = SYSTEM_CALLS[os.uname().machine]
+    audit_arch, socket, socketpair, prlimit, key_rings, ipc = SYSTEM_CALLS[os.uname().machine]
     program = [
         (LOAD, 0, 0, ARCHITECTURE),
-        (IF_EQUAL, 0, 2, code),
+        (IF_EQUAL, 0, 2, audit_arch),
         (LOAD, 0, 0, NUMBER),
         (IF_AT_LEAST, 0, 1, X32_CALLS),
         (RETURN, 0, 0, UNKNOWN_CALL),  # The calls of other ABIs have other numbers.
@@ -288,7 +295,7 @@ def _filter_system_calls(libc: ctypes.CDLL, policy: Policy) -> None:
     program.append((RETURN, 0, 0, ALLOW))
     buffer = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in program))
     header = struct.pack("HP", len(program), ctypes.addressof(buffer))
-    _call("seccomp is not available", libc.prctl(SET_SECCOMP, FILTER_MODE, header, 0, 0))
+    _check_syscall("seccomp is not available", libc.prctl(SET_SECCOMP, FILTER_MODE, header, 0, 0))
 
 
 def _drop_capabilities(libc: ctypes.CDLL) -> None:
@@ -296,10 +303,10 @@ def _drop_capabilities(libc: ctypes.CDLL) -> None:
     belong to another user. Landlock still applies to it."""
     header = ctypes.create_string_buffer(struct.pack("Ii", CAPABILITIES_V3, 0))
     sets = ctypes.create_string_buffer(24)
-    _call("cannot read the capabilities", libc.capget(header, sets))
-    kept = struct.unpack_from("I", sets)[0] & DAC_OVERRIDE if os.geteuid() == 0 else 0
-    sets.raw = struct.pack("6I", kept, kept, 0, 0, 0, 0)
-    _call("cannot drop the capabilities", libc.capset(header, sets))
+    _check_syscall("cannot read the capabilities", libc.capget(header, sets))
+    kept_capabilities = struct.unpack_from("I", sets)[0] & DAC_OVERRIDE if os.geteuid() == 0 else 0
+    sets.raw = struct.pack("6I", kept_capabilities, kept_capabilities, 0, 0, 0, 0)
+    _check_syscall("cannot drop the capabilities", libc.capset(header, sets))
 
 
 def main() -> None:

@@ -95,9 +95,12 @@ class SandboxSetup:
     """
 
     def __init__(self, options: Sandbox, memory_bytes: int, key_file: Path | None) -> None:
-        read, write = _existing(options.read, "read"), _existing(options.write, "write")
+        read, write = (
+            _require_existing_paths(options.read, "read"),
+            _require_existing_paths(options.write, "write"),
+        )
         key_files = (key_file or "", bare(os.environ.get("QUORATE_KEY_FILE", "")))
-        _existing(options.hide, "hide")
+        _require_existing_paths(options.hide, "hide")
         hide = [str(Path(p).expanduser().absolute()) for p in (*key_files, *options.hide) if p]
         for path in map(os.path.realpath, hide):
             if path in read or any(is_within(path, folder) for folder in write):
@@ -118,7 +121,7 @@ class SandboxSetup:
         self._policy: Policy = {
             "abi": _landlock_version(),
             "namespaces": True,
-            "read": [*dict.fromkeys((*_resolved(SYSTEM), *code, *read))],
+            "read": [*dict.fromkeys((*_real_paths(SYSTEM), *code, *read))],
             "listed": listed,
             "write": write,
             "hide": [*dict.fromkeys(hide), *(each for each in SYSTEM_SECRETS if each not in read)],
@@ -141,13 +144,13 @@ class SandboxSetup:
         for namespaces in (True, False):
             self._policy["namespaces"] = namespaces
             try:
-                enclosure = self.open()
+                resources = self.open()
             except OSError as failure:
                 return f"cannot create a job's temporary folder or cgroup: {failure}"
             try:
-                error = trial(enclosure.policy)
+                error = trial(resources.policy)
             finally:
-                enclosure.close()
+                resources.close()
             if not error:
                 break
         return error
@@ -160,8 +163,8 @@ class SandboxSetup:
             f"network ({'namespace' if self._policy['namespaces'] else 'seccomp'})",
         ]
         if abi >= sandbox.SOCKETS_SINCE or sandbox.knows_system_calls():
-            how = "Landlock" if abi >= sandbox.SOCKETS_SINCE else "seccomp"
-            enforced.append(f"Unix sockets ({how})")
+            mechanism = "Landlock" if abi >= sandbox.SOCKETS_SINCE else "seccomp"
+            enforced.append(f"Unix sockets ({mechanism})")
         else:
             gaps.append(f"connect to Unix sockets (needs Landlock ABI {sandbox.SOCKETS_SINCE})")
         if abi >= sandbox.SCOPES_SINCE:
@@ -179,11 +182,13 @@ class SandboxSetup:
     def log(self) -> None:
         """Logs what the sandbox enforces, and warns of what it cannot."""
         enforced, gaps = self.describe()
-        rest = (
+        cgroup_note = (
             "; without --sandbox-cgroup, a memory limit applies to each process separately, "
             "and the number of processes is unlimited"
         )
-        logger.info("the sandbox restricts %s%s", ", ".join(enforced), rest * (not self.has_cgroup))
+        logger.info(
+            "the sandbox restricts %s%s", ", ".join(enforced), cgroup_note * (not self.has_cgroup)
+        )
         if gaps:
             logger.warning("on this system, a job in the sandbox can still %s", ", ".join(gaps))
 
@@ -200,7 +205,7 @@ def _landlock_version() -> int:
         ) from None
 
 
-def _existing(paths: Iterable[str | Path], option: str) -> list[str]:
+def _require_existing_paths(paths: Iterable[str | Path], option: str) -> list[str]:
     """Resolves the paths of an option. Raises ValueError if one does not exist."""
     if isinstance(paths, str | Path):
         raise ValueError(f"the sandbox option `{option}` takes a list of paths, not a single path")
@@ -212,7 +217,7 @@ def _existing(paths: Iterable[str | Path], option: str) -> list[str]:
     return found
 
 
-def _resolved(paths: Iterable[str]) -> list[str]:
+def _real_paths(paths: Iterable[str]) -> list[str]:
     return [
         *dict.fromkeys(os.path.realpath(path) for path in paths if os.access(path or ".", os.F_OK))
     ]
@@ -225,26 +230,28 @@ def _code_paths() -> tuple[list[str], list[str]]:
     The import path often contains the working directory, which may be `/`, the home folder or the
     temporary folder. Of such a folder, only the Python modules and packages are readable.
     """
-    private = _resolved((_home(), tempfile.gettempdir()))
+    private = _real_paths((_home(), tempfile.gettempdir()))
 
     def is_broad(path: str) -> bool:
         return any(is_within(each, path) for each in private)
 
     programs = filter(os.path.isabs, os.get_exec_path())
     prefixes = (sys.prefix, sys.exec_prefix, sys.base_prefix, sys.base_exec_prefix)
-    read = [path for path in _resolved((*prefixes, *sys.path, *programs)) if not is_broad(path)]
+    read = [path for path in _real_paths((*prefixes, *sys.path, *programs)) if not is_broad(path)]
     # Editable installs are imported from folders that are not on the import path.
     modules = [
         path
-        for path in _resolved(_module_paths())
+        for path in _real_paths(_module_paths())
         if not is_broad(path) and not any(is_within(path, folder) for folder in read)
     ]
     parents = {str(Path(path).parent) for path in modules}
-    listed = [folder for folder in _resolved(sys.path) if folder in parents]
+    listed = [folder for folder in _real_paths(sys.path) if folder in parents]
     for folder in map(Path, listed):
         packages = (path.parent for path in folder.glob("*/__init__.py"))
-        found = (str(path) for path in (*folder.glob("*.py"), *packages) if not path.is_symlink())
-        modules += [path for path in found if not is_broad(path)]
+        module_paths = (
+            str(path) for path in (*folder.glob("*.py"), *packages) if not path.is_symlink()
+        )
+        modules += [path for path in module_paths if not is_broad(path)]
     return [*read, *modules], listed
 
 

@@ -34,9 +34,9 @@ class Simulate(Executor):
 
     async def start(self, payload: bytes, get_context: GetContext) -> dict[str, Any]:
         """Sleeps, and then fails or returns {"execution_time_ms": ...}."""
-        asked = read_payload(payload, _decoder, "simulate") or SimulatePayload()
-        if asked.execution_time_ms:
-            await asyncio.sleep(asked.execution_time_ms / 1000)
-        if self._random.random() < asked.fail_rate:
+        request = read_payload(payload, _decoder, "simulate") or SimulatePayload()
+        if request.execution_time_ms:
+            await asyncio.sleep(request.execution_time_ms / 1000)
+        if self._random.random() < request.fail_rate:
             raise SimulatedFailure("simulated failure")
-        return {"execution_time_ms": asked.execution_time_ms}
+        return {"execution_time_ms": request.execution_time_ms}

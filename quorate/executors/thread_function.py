@@ -54,30 +54,34 @@ class ThreadFunction(Executor):
 
     async def _call(self, call: ThreadCall) -> Any:
         waiter = asyncio.get_running_loop().create_future()
-        ended = self._tools.threads().run(call, waiter)
+        result_future = self._tools.threads().run(call, waiter)
         try:
             await waiter
-            value = ended.result()
+            value = result_future.result()
             # A decorator around an `async def` is a plain function that returns a coroutine.
             if not inspect.iscoroutine(value):
                 return value
             return await (OnLoop(value, LoopMeter()) if self._tools.measures else value)
         except asyncio.CancelledError as cancelled:
-            await self._end(call, ended)
-            if ended.done() and not ended.cancelled():
-                cancelled.__cause__ = ended.exception()  # Its traceback shows where it stopped.
+            await self._interrupt_and_wait(call, result_future)
+            if result_future.done() and not result_future.cancelled():
+                cancelled.__cause__ = (
+                    result_future.exception()
+                )  # Its traceback shows where it stopped.
             raise
         except ThreadStopped as stopped:  # It was stopped during a durable call.
             raise asyncio.CancelledError from stopped
 
-    async def _end(self, call: ThreadCall, ended: asyncio.Future[Any]) -> None:
+    async def _interrupt_and_wait(
+        self, call: ThreadCall, result_future: asyncio.Future[Any]
+    ) -> None:
         """Interrupts the function and waits for its end. Each further cancellation interrupts it
         again."""
         closed = asyncio.ensure_future(self._tools.closed().wait())
         try:
-            while not ended.done() and not closed.done():
+            while not result_future.done() and not closed.done():
                 call.interrupt()
                 with suppress(asyncio.CancelledError):
-                    await asyncio.wait((ended, closed), return_when=asyncio.FIRST_COMPLETED)
+                    await asyncio.wait((result_future, closed), return_when=asyncio.FIRST_COMPLETED)
         finally:
             closed.cancel()

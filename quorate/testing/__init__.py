@@ -44,8 +44,8 @@ __all__ = ["ContextStub", "NotDurable", "Stuck", "SubmittedJob", "SubmittedJobs"
 
 R = TypeVar("R")
 _PORTS = range(16_000, 32_000)  # Below the ephemeral ports of outgoing connections.
-_PORTS_EACH = 250  # Per process, so that parallel test processes rarely share a port.
-_port_counter = itertools.count(random.SystemRandom().randrange(_PORTS_EACH))
+_PORTS_PER_PROCESS = 250  # Per process, so that parallel test processes rarely share a port.
+_port_counter = itertools.count(random.SystemRandom().randrange(_PORTS_PER_PROCESS))
 
 
 Given = Mapping[Any, Any]  # Keyed by step name or question. `Name` would reject a dict[str, ...].
@@ -84,10 +84,10 @@ async def run_task(
     """
     stub = context or ContextStub(name=task.name)
     script = stub.recorder.script = Script(steps or {}, answers or {})
-    for event in _pairs(events):
+    for event in _event_pairs(events):
         stub.store.send(*event)
     try:
-        value = await run_attempt(task, _raw(payload), stub)
+        value = await run_attempt(task, _encode_payload(payload), stub)
     except Exception as error:
         _report_unused(script, stub, error)
         raise
@@ -118,24 +118,26 @@ async def survives_interruptions(
     from .durable_interruption_check import Interruptions
 
     stub, script = context or ContextStub(name=task.name), Script(steps or {}, answers or {})
-    outcome = await Interruptions(task, _raw(payload), stub, script).survive(_pairs(events))
+    outcome = await Interruptions(task, _encode_payload(payload), stub, script).survive(
+        _event_pairs(events)
+    )
     _report_unused(script, stub, outcome.error)
     if outcome.error is not None:
         raise outcome.error
     return _read(task, outcome.value)
 
 
-def _raw(payload: Any) -> bytes:
+def _encode_payload(payload: Any) -> bytes:
     return ABSENT if payload is UNSET else mark_explicit_null(payloads.encode(payload))
 
 
-def _pairs(events: Events) -> list[tuple[str, Any]]:
+def _event_pairs(events: Events) -> list[tuple[str, Any]]:
     return [(event, None) if isinstance(event, str) else event for event in events]
 
 
 def _read(task: Task[R], value: Any) -> R:
-    read = payloads.decoder_for(task.signature().returns, f"the result of {task.name}")
-    result: R = read(payloads.encode(value))
+    decode = payloads.decoder_for(task.signature().returns, f"the result of {task.name}")
+    result: R = decode(payloads.encode(value))
     return result
 
 
@@ -178,29 +180,29 @@ def eager(app: Scheduler, results: Mapping[str, Any] | None = None) -> Iterator[
 @contextmanager
 def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[SubmittedJobs]:
     """Connects the application to this cluster, and closes the cluster afterwards."""
-    replaced = {
+    patches = {
         "client": cluster.client,
         "sync_parts": lambda: (cluster.client, InlineLoop()),
         # `app.close()` must not reconnect to the real cluster.
         "_new_client": lambda: cluster.client,
     }
-    before = {name: vars(app)[name] for name in replaced if name in vars(app)}
-    vars(app).update(replaced)
+    originals = {name: vars(app)[name] for name in patches if name in vars(app)}
+    vars(app).update(patches)
     try:
         yield cluster.jobs
     finally:
-        for name in replaced:
+        for name in patches:
             del vars(app)[name]
-        vars(app).update(before)
+        vars(app).update(originals)
         cluster.close()
 
 
 def free_port() -> int:
     """Returns a loopback port that is free now. No outgoing connection can take the port before it
     is used, and other callers of this function are unlikely to get it."""
-    first = _PORTS.start + os.getpid() * _PORTS_EACH % len(_PORTS)
-    for _ in range(_PORTS_EACH):
-        port = first + next(_port_counter) % _PORTS_EACH
+    first = _PORTS.start + os.getpid() * _PORTS_PER_PROCESS % len(_PORTS)
+    for _ in range(_PORTS_PER_PROCESS):
+        port = first + next(_port_counter) % _PORTS_PER_PROCESS
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port

@@ -26,8 +26,8 @@ async def declare(app: Scheduler, client: Client) -> None:
     options: list[tuple[str, TaskOptions]] = []
     for name, task in app.tasks.items():
         try:
-            if (found := options_of(task)) != NO_OPTIONS:
-                options.append((name, found))
+            if (task_options := options_of(task)) != NO_OPTIONS:
+                options.append((name, task_options))
         except (QuorateError, msgspec.ValidationError, TypeError, ValueError) as error:
             logger.error(
                 "the options of task %s could not be stored in the in-memory test cluster: %s",
@@ -35,8 +35,8 @@ async def declare(app: Scheduler, client: Client) -> None:
                 error,
             )
     for start in range(0, len(options), TASKS_AT_ONCE):
-        some = dict(options[start : start + TASKS_AT_ONCE])
-        for refused in (await client.task_names.declare(some, queues=["*"])).refused:
+        batch = dict(options[start : start + TASKS_AT_ONCE])
+        for refused in (await client.task_names.declare(batch, queues=["*"])).refused:
             logger.warning("%s", refused.detail)
     for reaction in app.reactions:
         try:

@@ -64,14 +64,14 @@ class SavedStore(MemoryStore):
         self.is_original = True  # False for a copy, which takes no snapshots.
 
     def copy(self) -> Self:
-        made = copy.copy(self)
+        clone = copy.copy(self)
         for name, value in vars(self).items():
             if isinstance(value, list | dict):
-                setattr(made, name, value.copy())
+                setattr(clone, name, value.copy())
         assert isinstance(self.mailbox, MemoryMailbox)
-        made.mailbox = self.mailbox.copy()
-        made._listeners, made.snapshots, made.is_original = [], [], False
-        return made
+        clone.mailbox = self.mailbox.copy()
+        clone._listeners, clone.snapshots, clone.is_original = [], [], False
+        return clone
 
     async def send_move(self, move: StepMove) -> MoveAnswer:
         answer = await super().send_move(move)
@@ -86,10 +86,10 @@ class Interruptions:
 
     def __init__(self, task: Task[Any], raw: bytes, stub: ContextStub, script: Script) -> None:
         self._task = task
-        self._raw = raw
+        self._payload = raw
         self._stub = stub
         self._reference_script = script
-        self._ended: list[StepView] = []
+        self._finished_steps: list[StepView] = []
         self._expected = Outcome("")
 
     async def survive(self, events: Iterable[tuple[str, Any]]) -> Outcome:
@@ -104,7 +104,7 @@ class Interruptions:
         store.snapshots = [Snapshot(b"", store.copy())]
         with keeping_origins():
             self._expected = await self._run(self._stub)
-            self._ended = store.ended
+            self._finished_steps = store.ended
             if isinstance(self._expected.error, StepRefused | StepNameError | NeverAwaited):
                 return self._expected  # That error must be fixed first.
             for submitted in self._stub.recorder.submitted if store.ended else ():
@@ -113,14 +113,14 @@ class Interruptions:
                     "again each time it resumes: submit it in a step, give it a unique key, or "
                     "use ctx.call"
                 )
-            for snapshot in _spread(store.snapshots):
+            for snapshot in _sample_evenly(store.snapshots):
                 await self._interrupt(snapshot)
             await self._suspend_at_waits(store.snapshots[0].store)
         return self._expected
 
     async def _run(self, stub: ContextStub) -> Outcome:
         try:
-            value = await run_attempt(self._task, self._raw, stub)
+            value = await run_attempt(self._task, self._payload, stub)
         except (NotDurable, HasLeft):
             raise
         except Diverged:
@@ -129,39 +129,41 @@ class Interruptions:
             return Outcome(f"raises {type_name(error)}: {text_of(error)}", error=error)
         return Outcome(f"returns {_truncated(payloads.encode_result(value))}", value)
 
-    def _next(self, before: ContextStub, store: MemoryStore) -> ContextStub:
-        """Returns the context for the attempt after `before`, which resumes from the steps in
+    def _next_context(self, previous: ContextStub, store: MemoryStore) -> ContextStub:
+        """Returns the context for the attempt after `previous`, which resumes from the steps in
         `store`."""
         stub = ContextStub(
-            before.job_id,
-            attempt=before.attempt + 1,
-            name=before.name,
-            queue=before.queue,
-            failures=before.failures,
-            max_retries=before.max_retries,
-            after=before,
+            previous.job_id,
+            attempt=previous.attempt + 1,
+            name=previous.name,
+            queue=previous.queue,
+            failures=previous.failures,
+            max_retries=previous.max_retries,
+            after=previous,
         )
         recorder = stub.recorder
         recorder.store, recorder.stays_seconds_max = store, STAY_SECONDS
-        recorder.script = Replay(self._reference_script, self._ended, len(store.ended))
+        recorder.script = Replay(self._reference_script, self._finished_steps, len(store.ended))
         return stub
 
     async def _interrupt(self, snapshot: Snapshot) -> None:
         after = (
-            f"after {self._described(snapshot.after)}"
+            f"after {self._describe_step(snapshot.after)}"
             if snapshot.after
             else "before its first step"
         )
         when = f"when its worker is lost {after}"
-        stub = self._next(self._stub, snapshot.store.copy())
-        outcome = await self._end_of(stub, when)
+        stub = self._next_context(self._stub, snapshot.store.copy())
+        outcome = await self._run_with_timeout(stub, when)
         if difference := self._difference(outcome, stub.recorder.script, snapshot.store):
             sources = NondeterminismDetector()
             with sources.watch():
-                await self._end_of(self._next(self._stub, snapshot.store.copy()), when)
-            raise NotDurable(_explained(self._task.name, when, difference, sources.found))
+                await self._run_with_timeout(
+                    self._next_context(self._stub, snapshot.store.copy()), when
+                )
+            raise NotDurable(_failure_message(self._task.name, when, difference, sources.found))
 
-    async def _end_of(self, stub: ContextStub, when: str) -> Outcome:
+    async def _run_with_timeout(self, stub: ContextStub, when: str) -> Outcome:
         try:
             async with asyncio.timeout(END_SECONDS):
                 return await self._run(stub)
@@ -171,59 +173,65 @@ class Interruptions:
                 f"{when}"
             ) from None
 
-    def _difference(self, outcome: Outcome, again: Script | None, store: MemoryStore) -> str:
+    def _difference(
+        self, outcome: Outcome, replay_script: Script | None, store: MemoryStore
+    ) -> str:
         """Describes how the replay differed from the uninterrupted run, or returns an empty
         string."""
-        assert again is not None
+        assert replay_script is not None
         expected_steps = self._reference_script.asked
-        for key, asked in again.asked.items():
+        for key, reached in replay_script.asked.items():
             if key not in expected_steps:
                 return (
-                    f"the replay reaches {names.format_key(key)!r} ({asked.place}), which the "
+                    f"the replay reaches {names.format_key(key)!r} ({reached.place}), which the "
                     "first run did not"
                 )
-            for before, now in zip(expected_steps[key].what, asked.what, strict=False):
-                if None not in (before, now) and before != now:
+            for expected, actual in zip(expected_steps[key].what, reached.what, strict=False):
+                if None not in (expected, actual) and expected != actual:
                     return (
-                        f"{names.format_key(key)!r} ({asked.place}) gets {_truncated(now)} in the "
-                        f"replay, but got {_truncated(before)} in the first run"
+                        f"{names.format_key(key)!r} ({reached.place}) gets {_truncated(actual)} in "
+                        f"the replay, but got {_truncated(expected)} in the first run"
                     )
         for item in store.ended:
-            if (key := names.read(item.name)) not in again.asked and decision_of(item) is None:
-                return f"the replay skips {self._described(key)}, which the first run completed"
+            if (key := names.read(item.name)) not in replay_script.asked and decision_of(
+                item
+            ) is None:
+                return f"the replay skips {self._describe_step(key)}, which the first run completed"
         if outcome.description != self._expected.description:
             return (
                 f"the replay {outcome.description}, but the first run {self._expected.description}"
             )
         return ""
 
-    def _described(self, key: bytes) -> str:
-        asked = self._reference_script.asked.get(key)
-        return repr(names.format_key(key)) + (f" ({asked.place})" if asked and asked.place else "")
+    def _describe_step(self, key: bytes) -> str:
+        reached = self._reference_script.asked.get(key)
+        return repr(names.format_key(key)) + (
+            f" ({reached.place})" if reached and reached.place else ""
+        )
 
     async def _suspend_at_waits(self, store: SavedStore) -> None:
         """Suspends and resumes the function at every wait, as a worker does for long waits."""
         store = store.copy()
         store.idle = "leave"
         when, stub = "when it is suspended at each wait", self._stub
-        for _ in range(len(self._ended) * 2 + 2):
-            stub = self._next(stub, store)
+        for _ in range(len(self._finished_steps) * 2 + 2):
+            stub = self._next_context(stub, store)
             try:
-                outcome = await self._end_of(stub, when)
+                outcome = await self._run_with_timeout(stub, when)
             except HasLeft:
                 store.enter()
                 continue
             if difference := self._difference(outcome, stub.recorder.script, store):
-                raise NotDurable(_explained(self._task.name, when, difference, {}))
+                raise NotDurable(_failure_message(self._task.name, when, difference, {}))
             return
         raise NotDurable(f"the durable function {self._task.name} does not finish {when}")
 
 
-def _spread(snapshots: Sequence[Snapshot]) -> Sequence[Snapshot]:
+def _sample_evenly(snapshots: Sequence[Snapshot]) -> Sequence[Snapshot]:
     count = max(STEPS_MAX // len(snapshots), INTERRUPTIONS_MIN)
     if len(snapshots) <= count:
         return snapshots
-    return [snapshots[place * len(snapshots) // count] for place in range(count)]
+    return [snapshots[index * len(snapshots) // count] for index in range(count)]
 
 
 def _truncated(text: bytes | None) -> str:
@@ -231,12 +239,12 @@ def _truncated(text: bytes | None) -> str:
     return decoded if len(decoded) <= SHOWN_CHARS else f"{decoded[:SHOWN_CHARS]}..."
 
 
-def _explained(name: str, when: str, difference: str, sources: dict[str, str]) -> str:
+def _failure_message(name: str, when: str, difference: str, sources: dict[str, str]) -> str:
     message = f"{name} behaves differently {when}: {difference}. "
     if sources:
-        asks = ", ".join(f"{place} calls {what}" for place, what in sources.items())
+        calls = ", ".join(f"{place} calls {what}" for place, what in sources.items())
         return (
-            f"{message}Code between steps runs again in every attempt, and {asks}: move that "
+            f"{message}Code between steps runs again in every attempt, and {calls}: move that "
             "into a step"
         )
     return (

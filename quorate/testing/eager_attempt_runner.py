@@ -118,40 +118,40 @@ class Run:
     ) -> None:
         self.assignment = assignment  # The assignment of the latest attempt.
         self._task = task
-        self._raw = b""
+        self._payload = b""
         self._run_call = partial(run_call, self)
         self.undos: list[tuple[JobRequest, str]] = []  # Each with the id of the called job.
-        self._postponed = 0
+        self._postponements = 0
         self._context: ContextStub | None = None
         self._store, self._mailbox = EagerStore(), mailbox
         self._early_events = [*events]
         self._interrupt: Callable[[], object] = lambda: None
-        self._is_stopped = self._has_ended = False
+        self._is_stopped = self._is_dead_letter = False
         self.is_away = False  # The function is suspended until an event or an answer arrives.
 
     @property
     def is_parked(self) -> bool:
         """Whether the job's delay must not be skipped, because another attempt would make no
         progress. The function is then suspended, or the job was postponed `POSTPONED_MAX` times."""
-        return self.is_away or self._postponed >= POSTPONED_MAX
+        return self.is_away or self._postponements >= POSTPONED_MAX
 
     async def attempt(self, payload: bytes) -> Outcome:
         """Runs one attempt. `payload` is the job's payload with its secrets filled in."""
-        self._raw = self._raw or payload
+        self._payload = self._payload or payload
         if self.is_away:  # the test has moved the clock to the end of the wait
             self._store.jump(self._store.away_seconds)
-        self.is_away = self._is_stopped = self._has_ended = False
+        self.is_away = self._is_stopped = self._is_dead_letter = False
         context = self._context = self._next_context()
         # A job that is submitted inside a step of another job is not part of that step.
-        step, parts, owners = STEP.set(None), _PARTS.set(()), LOCK_OWNERS.set(())
-        inherited = INHERITED.set(INHERITED_BY_DEFAULT)
+        step_token, parts_token, owners_token = STEP.set(None), _PARTS.set(()), LOCK_OWNERS.set(())
+        inherited_token = INHERITED.set(INHERITED_BY_DEFAULT)
         try:
             outcome = await self._outcome(context)
         finally:
-            INHERITED.reset(inherited)
-            STEP.reset(step)
-            _PARTS.reset(parts)
-            LOCK_OWNERS.reset(owners)
+            INHERITED.reset(inherited_token)
+            STEP.reset(step_token)
+            _PARTS.reset(parts_token)
+            LOCK_OWNERS.reset(owners_token)
             self._interrupt = lambda: None
         if self._is_stopped:
             return None
@@ -167,10 +167,10 @@ class Run:
 
     def end(self) -> None:
         """Records that the job is a dead letter. If it is retried, the failed step runs again."""
-        self.is_away, self._postponed, self._has_ended = False, 0, True
-        ended = self._store.ended
-        while ended and ended[-1].status in ("failed", "retrying"):
-            ended.pop()
+        self.is_away, self._postponements, self._is_dead_letter = False, 0, True
+        finished_steps = self._store.ended
+        while finished_steps and finished_steps[-1].status in ("failed", "retrying"):
+            finished_steps.pop()
 
     async def _outcome(self, context: ContextStub) -> Outcome:
         try:
@@ -180,7 +180,7 @@ class Run:
             after_ms = math.ceil(self._store.away_seconds * 1000)
             return Failed("retry_later", "waits", True, context.log_text(), after_ms, True)
         except BeginAgain as again:
-            self._raw = mark_explicit_null(payloads.encode(again.payload))
+            self._payload = mark_explicit_null(payloads.encode(again.payload))
             self._store, self.undos = EagerStore.after(self._store), []
             self._mailbox.begin_again()
             return self._postpone(context, again)
@@ -194,12 +194,16 @@ class Run:
             is_final = is_final or (context.has_steps and context.function().has_raised(error))
             if trace := trace_of(error):
                 context.keep_log(trace)
-            kind = "cancelled" if isinstance(error, asyncio.CancelledError) else type_name(error)
+            error_type = (
+                "cancelled" if isinstance(error, asyncio.CancelledError) else type_name(error)
+            )
             log = context.log_text()
-            return Failed(kind, text_of(error) or kind, not is_final, log, retry_after_ms(error))
+            return Failed(
+                error_type, text_of(error) or error_type, not is_final, log, retry_after_ms(error)
+            )
 
     def _postpone(self, context: ContextStub, error: BaseException) -> Failed:
-        self._postponed += 1  # some functions never end
+        self._postponements += 1  # some functions never end
         after_ms = PARKED_MS if self.is_parked else retry_after_ms(error)
         return Failed("retry_later", text_of(error), True, context.log_text(), after_ms, True)
 
@@ -236,16 +240,16 @@ class Run:
                     limit.reschedule(0)
 
             self._interrupt = partial(loop.call_soon_threadsafe, interrupt)
-            return await run_in_own_task(_finished(work, context), context)
+            return await run_in_own_task(_run_and_finish(work, context), context)
 
     async def _call(self, context: ContextStub) -> Any:
         task, signature = self._task, self._task.signature()
-        arguments = signature.bind(self._raw)
+        arguments = signature.bind(self._payload)
         if task.batch is not None:  # A batch that holds only this job.
             arguments = {name: [value] for name, value in arguments.items()}
         if signature.context is not None:
             arguments[signature.context] = context
-        value = _begin(task.app.hooks.wrap(task), arguments, context)
+        value = _call_function(task.app.hooks.wrap(task), arguments, context)
         if inspect.iscoroutine(value):
             run = self._await(value, context)
             value = await run if has_loop() else asyncio.run(run)
@@ -260,21 +264,21 @@ class Run:
 
     def deliver_event(self, event: str, payload: Any) -> bool:
         """Gives an event to the function. Returns whether the function was waiting for it."""
-        is_woken = not self._has_ended and self._store.deliver_event(event, payload)
+        is_woken = not self._is_dead_letter and self._store.deliver_event(event, payload)
         self.is_away &= not is_woken
         return is_woken
 
     def check_mailbox(self) -> None:
         """Delivers new messages to the function. Also resets the count of postponements, because a
         function that restarts after each message is not stuck."""
-        self._postponed = 0
-        if not self._has_ended and self._store.deliver_messages():
+        self._postponements = 0
+        if not self._is_dead_letter and self._store.deliver_messages():
             self.is_away = False
 
     @property
     def questions(self) -> Mapping[int, Asked]:
         """The open questions of the function, by the number of their wait."""
-        return {} if self._has_ended else self._store.questions
+        return {} if self._is_dead_letter else self._store.questions
 
     def answer(self, number: int, value: msgspec.Raw) -> None:
         self._store.answer(number, value)
@@ -283,14 +287,14 @@ class Run:
     @property
     def waits_for(self) -> str:
         """The events and questions that the function waits for."""
-        asked = self.questions
+        questions = self.questions
         return ", ".join(
-            repr(asked[wait.number].text if wait.number in asked else wait.event)
+            repr(questions[wait.number].text if wait.number in questions else wait.event)
             for wait in self._store.waiting
         )
 
 
-async def _finished(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
+async def _run_and_finish(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
     """Awaits the function. If it returns or raises BeginAgain, messages that went to cancelled
     receives are put back into the mailbox, as on a worker."""
     try:
@@ -303,7 +307,7 @@ async def _finished(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any
             await context.function().finish(error)
 
 
-def _begin(function: Any, arguments: dict[str, Any], context: ContextStub) -> Any:
+def _call_function(function: Any, arguments: dict[str, Any], context: ContextStub) -> Any:
     """Calls the function. A synchronous function runs in this thread, so that it shares the test's
     database transaction."""
     token = CURRENT.set(lambda: context)
@@ -329,16 +333,16 @@ class EagerStore(MemoryStore):
     def time(self) -> float:
         """Returns the store's monotonic time in seconds. Unlike the base method, this needs no
         event loop, because the test moves the clock between attempts."""
-        return time.monotonic() + self._skipped
+        return time.monotonic() + self._skipped_seconds
 
     @classmethod
     def after(cls, store: MemoryStore) -> Self:
         """Returns the store for a function that restarts with BeginAgain."""
-        made = cls()
-        made.ended = store.take_unclaimed()
+        new_store = cls()
+        new_store.ended = store.take_unclaimed()
         for event in store.unread:
-            made.send(event.name, event.payload)
-        return made
+            new_store.send(event.name, event.payload)
+        return new_store
 
     def listen(self, listener: Callable[[], None]) -> None:
         super().listen(listener)
@@ -346,8 +350,8 @@ class EagerStore(MemoryStore):
 
     async def send_move(self, move: StepMove) -> MoveAnswer:
         if move.kind == "leave":
-            ends = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
-            is_for_event = ends <= self.time() + move.seconds + CLOCK_SECONDS
+            first_timeout = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
+            is_for_event = first_timeout <= self.time() + move.seconds + CLOCK_SECONDS
             self.idle = "leave" if is_for_event else "jump"
         answer = await super().send_move(move)
         if move.kind == "leave" and not answer.code:

@@ -82,7 +82,7 @@ LARGE_OUTPUT = (
 
 logger = logging.getLogger("quorate.testing")
 # The attempts that the current code runs inside of, outermost first.
-_INSIDE: ContextVar[tuple[Run, ...]] = ContextVar("quorate_eager_inside", default=())
+_ENCLOSING_RUNS: ContextVar[tuple[Run, ...]] = ContextVar("quorate_eager_inside", default=())
 # True while a request must not run jobs, because its caller runs them afterwards.
 _DEFERRED: ContextVar[bool] = ContextVar("quorate_eager_deferred", default=False)
 
@@ -150,8 +150,8 @@ class InlineLoop:
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         if not has_loop():
             return asyncio.run(work)
-        with ThreadPoolExecutor(1) as other:  # an async test that calls blocking code
-            return other.submit(copy_context().run, asyncio.run, work).result()
+        with ThreadPoolExecutor(1) as executor:  # an async test that calls blocking code
+            return executor.submit(copy_context().run, asyncio.run, work).result()
 
     call = run
 
@@ -197,12 +197,12 @@ class FakeCluster:
         # Large values go to the node itself, so that a test never writes to the real store.
         self._has_store = bool(app.client.large_outputs.address)
         self._lock = threading.RLock()  # Guards the node and the fields below. Jobs run without it.
-        self._started: MemoryNode | None = None
+        self._started_node: MemoryNode | None = None
         self._is_closed = False
-        self._offered: tuple[str, ...] = ()
-        self._declared = (0, 0, 0)
-        self._known: dict[int, SubmittedJob] = {}
-        self._next_id = 1  # Invariant: all jobs and workflows with lower ids are in `_known`.
+        self._offered_tasks: tuple[str, ...] = ()
+        self._declaration_counts = (0, 0, 0)
+        self._jobs_by_id: dict[int, SubmittedJob] = {}
+        self._next_id = 1  # Invariant: all jobs and workflows with lower ids are in `_jobs_by_id`.
         self._pending: dict[int, None] = {}  # unfinished jobs
         self._workflows: dict[int, None] = {}
         self._runs: dict[int, Run] = {}  # By id, for started jobs that may run again.
@@ -218,15 +218,15 @@ class FakeCluster:
     def _connect(self) -> Client:
         client = Client("http://in.memory", follow_members=False, large_outputs="")
         client.has_outbox = False
-        replaced = (
-            (client.transport, "_send_once", self._ask),
+        patches = (
+            (client.transport, "_send_once", self._handle_request),
             (client.transport, "close", lambda: _ready(None)),  # it has no connections
             (client.transport, "session", self._refuse_stream),
             (client, "submit_request", self._submit_request),
             (client, "submit_many", self._submit_many),
             (client, "_submitters", DirectSubmitter(client)),
         )
-        for owner, name, value in replaced:
+        for owner, name, value in patches:
             setattr(owner, name, value)
         return client
 
@@ -238,48 +238,48 @@ class FakeCluster:
                     "the in-memory cluster has ended: use handles inside the `with` block of "
                     "`eager` or `submitted`"
                 )
-            if self._started is None:
+            if self._started_node is None:
                 from .memory_node import MemoryNode  # importing the server takes about a second
 
                 limits = {"output_max_bytes": BYTES_MAX}
                 if self._has_store:
                     limits |= {"payload_max_bytes": BYTES_MAX, "request_max_bytes": 2 * BYTES_MAX}
-                self._started = MemoryNode(encryption_key=os.urandom(32).hex(), **limits)
-            return self._started
+                self._started_node = MemoryNode(encryption_key=os.urandom(32).hex(), **limits)
+            return self._started_node
 
     def close(self) -> None:
         with self._lock:
             self._is_closed = True
             self.jobs.clusters.remove(self)
-            if self._started is not None:
-                self._started.close()
-                self._started = None
+            if self._started_node is not None:
+                self._started_node.close()
+                self._started_node = None
 
     # -- the client ------------------------------------------------------------------------------
 
     def _submit_request(self, request: JobRequest) -> Coroutine[Any, Any, Handle[Any]]:
         """Submits a job. If the caller has no event loop, the job runs here, outside any loop,
         because the test's database transaction is bound to the caller's thread and context."""
-        _note_submissions([request])
+        _record_submissions([request])
         submitting = Client.submit_request(self.client, request)
         if has_loop():
             return submitting
         with self._lock:  # so that no other thread takes this job
-            handle = asyncio.run(_deferred(submitting))
-            job = self._take(self._first_id(), skips=True)
+            handle = asyncio.run(_without_running_jobs(submitting))
+            job = self._take(self._min_runnable_id(), skips=True)
         if job is not None:
-            _finish(self._attempt(job))
+            _run_without_loop(self._attempt(job))
             self.work_here()
         return _ready(handle)
 
     def _submit_many(self, requests: Sequence[JobRequest]) -> Coroutine[Any, Any, Any]:
-        _note_submissions(requests)
+        _record_submissions(requests)
         return Client.submit_many(self.client, requests)
 
     def _refuse_stream(self) -> NoReturn:
         raise QuorateError("the in-memory cluster does not support streams: use `local_node`")
 
-    async def _ask(
+    async def _handle_request(
         self,
         node: str,
         method: str,
@@ -311,9 +311,9 @@ class FakeCluster:
             case "POST" | "PUT", ["locks", name]:
                 response = await self._take_lock(name, body or b"", send)
             case _, ["locks", *_]:
-                response = self._count_fences(send())
+                response = self._renumber_fences(send())
             case "POST", ["events", name]:
-                response = self._deliver(name, body or b"", head, send())
+                response = self._deliver_event(name, body or b"", head, send())
             case _, ["questions", *rest]:
                 response = fake_questions.respond([*self._runs.values()], rest, body or b"", send)
             case _, ["jobs", job_id, *rest] if job_id.isdecimal():
@@ -323,11 +323,11 @@ class FakeCluster:
         if response.status >= 400:
             raise refuse(response)
         if method != "GET" and not _DEFERRED.get():
-            await self._work()
+            await self._run_jobs()
             # The answer shows how far the workflow has come.
             if parts[0] == "workflows" and parts[-1] != "rerun":
-                now = self._get("workflows", response.json()["id"])
-                return response._replace(body=now.body)
+                current = self._get("workflows", response.json()["id"])
+                return response._replace(body=current.body)
         return response
 
     def _get(self, *parts: str) -> Response:
@@ -339,17 +339,17 @@ class FakeCluster:
         path: str,
         parts: list[str],
         query: Mapping[str, Any],
-        head: Mapping[str, str],
+        request_headers: Mapping[str, str],
         body: bytes,
     ) -> Response:
         with self._lock:
             node = self._node
-            response = node.call(node.request(method, path, query, head, body))
+            response = node.call(node.request(method, path, query, request_headers, body))
             # Without this header the client sends every batch as a plain list of requests.
             headers = {name: v for name, v in response.headers.items() if name != TAKES_HEADER}
             requests = _requests_by_id(method, parts, body, response)
             changes_jobs = method != "GET" and not requests and parts[0] != "locks"
-            self._refresh([*self._known] if changes_jobs else requests, requests)
+            self._refresh([*self._jobs_by_id] if changes_jobs else requests, requests)
             if requests and parts[0] == "jobs":  # no warning that a worker is missing
                 body = msgspec.json.encode({**response.json(), "warnings": []})
                 response = response._replace(body=body)
@@ -363,38 +363,44 @@ class FakeCluster:
             app.load_tasks()
         declared = len(app.tasks) + len(self._results), len(app.reactions), len(app.templates)
         with self._lock:
-            if declared == self._declared:
+            if declared == self._declaration_counts:
                 return
-            self._declared = declared
-            self._offered = tuple({*(app.tasks if self._runs_tasks else ()), *self._results})
-            self._node.call(self._node.offer(self._offered))
+            self._declaration_counts = declared
+            self._offered_tasks = tuple({*(app.tasks if self._runs_tasks else ()), *self._results})
+            self._node.call(self._node.offer(self._offered_tasks))
         from .declaration_sync import declare
 
-        await _deferred(declare(app, self.client))
+        await _without_running_jobs(declare(app, self.client))
 
     # -- requests that need more than the node ---------------------------------------------------
 
-    async def _wait(self, resource: str, wanted: str, send: Callable[[], Response]) -> Response:
+    async def _wait(
+        self, resource: str, resource_id: str, send: Callable[[], Response]
+    ) -> Response:
         """Answers a request that waits for a job or workflow to finish, by running jobs until it
         has finished. Raises QuorateError if nothing in the test can make it finish."""
-        found = self._known.get(int(wanted)) if wanted.isdecimal() else None
-        if found is None:
+        job = self._jobs_by_id.get(int(resource_id)) if resource_id.isdecimal() else None
+        if job is None:
             return send()
-        await self._work(until=lambda: found.status in FINISHED)
+        await self._run_jobs(until=lambda: job.status in FINISHED)
         with self._lock:
             response = send()
-            others_run = self._taken - {run.assignment.job_id for run in _INSIDE.get()}
-        if found.status in FINISHED or response.status >= 400:
-            return self._allow_for_skipped_delay(int(wanted), "GET", [], response)
-        if others_run:
+            running_elsewhere = self._taken - {
+                run.assignment.job_id for run in _ENCLOSING_RUNS.get()
+            }
+        if job.status in FINISHED or response.status >= 400:
+            return self._allow_for_skipped_delay(int(resource_id), "GET", [], response)
+        if running_elsewhere:
             await asyncio.sleep(POLL_SECONDS)  # the client asks again
             return response
         if resource == "jobs":
-            raise QuorateError(f"job {found.id} ({found.name}) {self._obstacle(found)}")
+            raise QuorateError(f"job {job.id} ({job.name}) {self._obstacle(job)}")
         steps = [step for step in response.json()["steps"] if step["status"] == "running"]
-        reasons = "; ".join(f"{step['id']} waits: {self._step_obstacle(step)}" for step in steps)
+        reasons = "; ".join(
+            f"{step['id']} waits: {self._step_blocked_reason(step)}" for step in steps
+        )
         raise QuorateError(
-            f"workflow {wanted} has not finished: {reasons or f'it is {found.status}'}"
+            f"workflow {resource_id} has not finished: {reasons or f'it is {job.status}'}"
         )
 
     async def _send_message(self, send: Callable[[], Response]) -> Response:
@@ -407,29 +413,31 @@ class FakeCluster:
         """Answers a request that waits for a durable function's reply or published state. Raises
         QuorateError if nothing in the test can make the function reply or publish."""
 
-        def has_come(response: Response) -> bool:
+        def has_arrived(response: Response) -> bool:
             view = response.json()
             if response.status >= 400 or view.get("is_final") or view.get("published_at"):
                 return True
             return view.get("status", "unread") not in ("unread", "received")
 
-        await self._work(until=lambda: has_come(send()))
+        await self._run_jobs(until=lambda: has_arrived(send()))
         with self._lock:
             response = send()
-            others_run = self._taken - {run.assignment.job_id for run in _INSIDE.get()}
-        if has_come(response):
+            running_elsewhere = self._taken - {
+                run.assignment.job_id for run in _ENCLOSING_RUNS.get()
+            }
+        if has_arrived(response):
             return response
-        if others_run:
+        if running_elsewhere:
             await asyncio.sleep(POLL_SECONDS)  # the client asks again
             return response
-        job = self._known[int(job_id)]
+        job = self._jobs_by_id[int(job_id)]
         raise QuorateError(
             f"job {job.id} ({job.name}) has not replied to the message or published the value "
             f"yet. It {self._obstacle(job)}"
         )
 
-    def _step_obstacle(self, step: Mapping[str, Any]) -> str:
-        job = self._known.get(int(step.get("job_id") or 0))
+    def _step_blocked_reason(self, step: Mapping[str, Any]) -> str:
+        job = self._jobs_by_id.get(int(step.get("job_id") or 0))
         return f"its job {self._obstacle(job)}" if job else step.get("reason") or "for its items"
 
     def _obstacle(self, job: SubmittedJob) -> str:
@@ -445,12 +453,12 @@ class FakeCluster:
             return (
                 f"was postponed {job.attempt} times: what it waits for never happens in this test"
             )
-        if job.name not in self._offered and not self._runs_tasks:
+        if job.name not in self._offered_tasks and not self._runs_tasks:
             return (
                 "was only recorded, because `submitted` runs no jobs: use `eager`, or give "
                 "its result in `results`"
             )
-        if job.name not in self._offered:
+        if job.name not in self._offered_tasks:
             return (
                 "was only recorded, because the application has no task of this name: "
                 f"give its result in `results`, or {USE_A_NODE}"
@@ -466,31 +474,31 @@ class FakeCluster:
         """Handles a request to acquire or renew a lock, and polls while the lock is taken. The TTL
         is raised to the maximum, because a blocking `with app.lock()` has no thread here that could
         renew the lock."""
-        asked = msgspec.json.decode(body)
-        wait_seconds = asked.pop("wait_seconds", 0)
-        if 0 < asked.get("ttl_seconds", 1) <= TTL_SECONDS_MAX:
-            asked["ttl_seconds"] = TTL_SECONDS_MAX
+        request = msgspec.json.decode(body)
+        wait_seconds = request.pop("wait_seconds", 0)
+        if 0 < request.get("ttl_seconds", 1) <= TTL_SECONDS_MAX:
+            request["ttl_seconds"] = TTL_SECONDS_MAX
         loop = asyncio.get_running_loop()
         give_up_at = loop.time() + wait_seconds
-        while (response := send(msgspec.json.encode(asked))).status == 409:
+        while (response := send(msgspec.json.encode(request))).status == 409:
             if loop.time() >= give_up_at:
                 break
             await asyncio.sleep(POLL_SECONDS)
-        return self._count_fences(response)
+        return self._renumber_fences(response)
 
-    def _count_fences(self, response: Response) -> Response:
+    def _renumber_fences(self, response: Response) -> Response:
         """Renumbers fencing tokens as 1, 2, 3, so that a test can predict them."""
 
-        def counted(found: re.Match[bytes]) -> bytes:
-            return b"%d" % self._fences.setdefault(found[0], len(self._fences) + 1)
+        def renumber(token: re.Match[bytes]) -> bytes:
+            return b"%d" % self._fences.setdefault(token[0], len(self._fences) + 1)
 
-        return response._replace(body=_FENCE.sub(counted, response.body))
+        return response._replace(body=_FENCE.sub(renumber, response.body))
 
-    def _deliver(
-        self, name: str, body: bytes, head: Mapping[str, str], response: Response
+    def _deliver_event(
+        self, name: str, body: bytes, headers: Mapping[str, str], response: Response
     ) -> Response:
         """Passes an event that the node has accepted on to durable functions."""
-        request_key = head["Idempotency-Key"]
+        request_key = headers["Idempotency-Key"]
         if response.status >= 400 or request_key in self._events:
             return response
         payload = _fields_of(body or b"{}").get("payload")
@@ -508,12 +516,12 @@ class FakeCluster:
         On a real node that job would still be pending. A cancellation therefore succeeds, with a
         warning, and a refused change explains why the job has already run.
         """
-        if job_id not in self._ran_early or self._known[job_id].status not in FINISHED:
+        if job_id not in self._ran_early or self._jobs_by_id[job_id].status not in FINISHED:
             return response
         if response.status == 409 and rest == ["cancel"] and job_id not in self._cancelled_late:
             logger.warning(RAN_EARLY, job_id)
             self._cancelled_late.add(job_id)
-            self._known[job_id].status = "cancelled"
+            self._jobs_by_id[job_id].status = "cancelled"
             response = self._get("jobs", str(job_id))
         elif response.status == 409 and method == "PATCH":
             problem = {**response.json(), "detail": RAN_EARLY % job_id}
@@ -534,24 +542,31 @@ class FakeCluster:
         jobs and jobs that have ended. Also stops the attempts that the node has told the worker to
         stop."""
         node = self._node
-        new = range(self._next_id, node.state.next_job_id)
-        self._next_id = new.stop
-        job_ids = sorted({*changed, *new, *node.ended_ids} - self._cancelled_late)
+        new_ids = range(self._next_id, node.state.next_job_id)
+        self._next_id = new_ids.stop
+        job_ids = sorted({*changed, *new_ids, *node.ended_ids} - self._cancelled_late)
         node.ended_ids.clear()
         views = {view.id: view for view in node.call(node.views(job_ids))} if job_ids else {}
         for job_id in job_ids:
             if (view := views.get(job_id)) is not None:
                 spec = view.spec
-                usual = {"queue": spec.queue, "max_retries": spec.max_retries, "tags": [*spec.tags]}
-                usual |= {"priority": spec.priority} if spec.priority != 5 else {}
-                self._update(self._listed(job_id, spec.name, requests.get(job_id, usual)), view)
+                spec_options = {
+                    "queue": spec.queue,
+                    "max_retries": spec.max_retries,
+                    "tags": [*spec.tags],
+                }
+                spec_options |= {"priority": spec.priority} if spec.priority != 5 else {}
+                self._update(
+                    self._get_or_add_job(job_id, spec.name, requests.get(job_id, spec_options)),
+                    view,
+                )
             elif (workflow := node.workflow(job_id)) is not None:
-                self._listed(job_id, workflow[0], requests.get(job_id, {}))
+                self._get_or_add_job(job_id, workflow[0], requests.get(job_id, {}))
                 self._workflows[job_id] = None
         for workflow_id in [*self._workflows]:
             workflow = node.workflow(workflow_id)
             if workflow is not None:
-                self._known[workflow_id].status = workflow[1]
+                self._jobs_by_id[workflow_id].status = workflow[1]
             if workflow is None or workflow[1] in FINISHED:
                 del self._workflows[workflow_id]
         stopped, node.inbox.stopped = {*node.inbox.stopped}, []
@@ -563,11 +578,11 @@ class FakeCluster:
             node.call(node.release(job))
             self._refresh()
 
-    def _listed(self, job_id: int, name: str, options: dict[str, Any]) -> SubmittedJob:
-        if job_id not in self._known:
-            self._known[job_id] = SubmittedJob(id=str(job_id), name=name, options=options)
-            self.jobs.append(self._known[job_id])
-        return self._known[job_id]
+    def _get_or_add_job(self, job_id: int, name: str, options: dict[str, Any]) -> SubmittedJob:
+        if job_id not in self._jobs_by_id:
+            self._jobs_by_id[job_id] = SubmittedJob(id=str(job_id), name=name, options=options)
+            self.jobs.append(self._jobs_by_id[job_id])
+        return self._jobs_by_id[job_id]
 
     def _update(self, job: SubmittedJob, view: Any) -> None:
         from cluster.machine.jobs.lifecycle import STATUS
@@ -596,18 +611,18 @@ class FakeCluster:
     def work_here(self, *, skips: bool = True) -> None:
         """Runs all jobs that can run, and blocks until they are done. If `skips` is true, delays
         are skipped."""
-        if self._started is None or self.jobs.holds:
+        if self._started_node is None or self.jobs.holds:
             return
-        work = self._work(skips=skips)
+        work = self._run_jobs(skips=skips)
         if has_loop():
             InlineLoop().run(work)
         else:
-            _finish(work)
+            _run_without_loop(work)
 
     def advance(self, duration_ms: int) -> None:
         """Advances the clock one timer at a time, and runs the due jobs after each timer, so that
         everything happens in chronological order."""
-        if self._started is None:
+        if self._started_node is None:
             return
         node = self._node
         end_ms = node.raft.now_ms + duration_ms
@@ -619,13 +634,15 @@ class FakeCluster:
             self.work_here(skips=False)
         self.work_here()
 
-    async def _work(self, until: Callable[[], bool] | None = None, *, skips: bool = True) -> None:
+    async def _run_jobs(
+        self, until: Callable[[], bool] | None = None, *, skips: bool = True
+    ) -> None:
         """Runs jobs until none is left, or `until` is true."""
-        first_id = self._first_id() if until is None else 0
+        first_id = self._min_runnable_id() if until is None else 0
         while not (until is not None and until()) and (job := self._take(first_id, skips=skips)):
             await self._attempt(job)
 
-    def _first_id(self) -> int:
+    def _min_runnable_id(self) -> int:
         """Returns the lowest job id that may run now.
 
         Inside a job, only jobs that were submitted after its attempt began may run, unless the job
@@ -633,18 +650,18 @@ class FakeCluster:
         nested inside each other, and overflow the stack. For the same reason, no job starts at a
         depth of `NESTED_MAX`: the next job of a long chain runs after the innermost job has ended.
         """
-        if len(_INSIDE.get()) >= NESTED_MAX:
+        if len(_ENCLOSING_RUNS.get()) >= NESTED_MAX:
             return sys.maxsize
-        return max((self._active.get(run, 0) for run in _INSIDE.get()), default=0)
+        return max((self._active.get(run, 0) for run in _ENCLOSING_RUNS.get()), default=0)
 
     def _take(self, first_id: int, *, skips: bool) -> Assignment | None:
         with self._lock:
-            job = None if self.jobs.holds else self._next(first_id, skips)
+            job = None if self.jobs.holds else self._next_assignment(first_id, skips)
             if job is not None:
                 self._taken.add(job.job_id)
             return job
 
-    def _next(self, first_id: int, skips: bool) -> Assignment | None:
+    def _next_assignment(self, first_id: int, skips: bool) -> Assignment | None:
         """Returns the next job to run whose id is at least `first_id`, or None. If no job is ready
         and `skips` is true, skips a delay to make a job ready."""
         node, tried = self._node, set[int]()
@@ -653,23 +670,25 @@ class FakeCluster:
                 self._backlog.remove(job)
                 return job
         while True:
-            ours = [
+            candidate_ids = [
                 job_id
-                for job_id in (self._pending if self._offered else ())
-                if job_id >= first_id and self._known[job_id].name in self._offered
+                for job_id in (self._pending if self._offered_tasks else ())
+                if job_id >= first_id and self._jobs_by_id[job_id].name in self._offered_tasks
             ]
-            while ours and (taken := node.take(ours)) is not None:
-                self._refresh([taken.job_id])
-                if taken.job_id >= first_id:
-                    return taken
-                self._backlog.append(taken)
+            while candidate_ids and (assignment := node.take(candidate_ids)) is not None:
+                self._refresh([assignment.job_id])
+                if assignment.job_id >= first_id:
+                    return assignment
+                self._backlog.append(assignment)
             self._refresh()
             if not skips:
                 return None
             parked = {job_id for job_id, run in [*self._runs.items()] if run.is_parked}
-            if delayed := node.delayed(n for n in ours if n not in parked and n not in tried):
+            if delayed := node.delayed(
+                n for n in candidate_ids if n not in parked and n not in tried
+            ):
                 tried.update(delayed)
-                self._ran_early.update(n for n in delayed if not self._known[n].attempt)
+                self._ran_early.update(n for n in delayed if not self._jobs_by_id[n].attempt)
                 node.call(node.make_due(delayed))
             elif not node.call(node.skip_sleep([n for n in self._workflows if n >= first_id])):
                 return None
@@ -694,20 +713,24 @@ class FakeCluster:
             return Failed(type(error).__name__, text_of(error), False, None)
         run = self._runs.get(job.job_id)
         if run is None or run.assignment.payload != job.payload:
-            events = [(name, p) for sent, name, p in [*self._events.values()] if job.job_id < sent]
+            events = [
+                (name, p)
+                for next_id_when_sent, name, p in [*self._events.values()]
+                if job.job_id < next_id_when_sent
+            ]
             from .eager_mailbox import NodeMailbox
 
             task, mailbox = (
                 self._app.tasks[job.name],
                 NodeMailbox(self._node, self._lock, job.job_id),
             )
-            run = self._runs[job.job_id] = Run(task, job, events, self._call, mailbox)
+            run = self._runs[job.job_id] = Run(task, job, events, self._run_child_call, mailbox)
         run.assignment, self._active[run] = job, self._next_id
-        token = _INSIDE.set((*_INSIDE.get(), run))
+        token = _ENCLOSING_RUNS.set((*_ENCLOSING_RUNS.get(), run))
         try:
             return await run.attempt(payload)
         finally:
-            _INSIDE.reset(token)
+            _ENCLOSING_RUNS.reset(token)
             del self._active[run]
 
     async def _with_secrets(self, job: Assignment) -> bytes:
@@ -721,7 +744,7 @@ class FakeCluster:
         transport = self.client.transport
         reader = SecretReader(transport.nodes, transport.credentials, Mask())
         reader.transport = transport
-        filling = _deferred(reader.fill((job.job_id, job.attempt), payload))
+        filling = _without_running_jobs(reader.fill((job.job_id, job.attempt), payload))
         try:
             return await filling if has_loop() else asyncio.run(filling)
         except SecretMissing as error:
@@ -730,27 +753,30 @@ class FakeCluster:
             logger.warning(TEXT_REFERENCE, job.job_id, job.name, error)
             return payload
 
-    async def _call(self, caller: Run, asked: PreparedCall) -> Any:
+    async def _run_child_call(self, caller: Run, call: PreparedCall) -> Any:
         """Runs the job of a `ctx.call` to its end, inside a step of the caller."""
-        request, submitted = self._inheriting(caller, asked.request), list["Handle[Any]"]()
-        if asked.task is not None and asked.task.kind == "async":
+        request, submitted = (
+            self._with_inherited_fields(caller, call.request),
+            list["Handle[Any]"](),
+        )
+        if call.task is not None and call.task.kind == "async":
             submitted.append(await self._submit_request(request))
         else:  # a plain task runs in the thread of a plain caller
             await in_thread(lambda: submitted.append(asyncio.run(self._submit_request(request))))
         (handle,) = submitted
-        job = self._known[int(handle.id)]
-        await self._work(until=lambda: job.status in FINISHED)
+        job = self._jobs_by_id[int(handle.id)]
+        await self._run_jobs(until=lambda: job.status in FINISHED)
         if job.status not in FINISHED:
             raise NonRetryable(
                 f"the called job {job.id} ({job.name}) cannot end at once, and `eager` cannot "
                 f"suspend a `ctx.call`: say what the job returns with `results`, or {USE_A_NODE}"
             )
         output = await handle.result()
-        if asked.undo is not None:
-            caller.undos.append((asked.undo, job.id))
-        return output if asked.task is None else asked.task._result_converter()(output)
+        if call.undo is not None:
+            caller.undos.append((call.undo, job.id))
+        return output if call.task is None else call.task._result_converter()(output)
 
-    def _inheriting(self, caller: Run, request: JobRequest) -> JobRequest:
+    def _with_inherited_fields(self, caller: Run, request: JobRequest) -> JobRequest:
         """Returns the request with the metadata and keys that a real node would add."""
         from ..application.durable.child_calls import INHERITED
 
@@ -815,15 +841,15 @@ def _requests_by_id(
         return {int(response.json()["id"]): msgspec.json.decode(body)}
     if parts != ["jobs", "batch"] or not body.startswith(b"["):
         return {}
-    found: dict[int, dict[str, Any]] = {}
+    options_by_id: dict[int, dict[str, Any]] = {}
     for job_id, request in zip(response.json()["ids"], msgspec.json.decode(body), strict=True):
         if job_id is not None:
-            others = request.keys() - {"name", "payload", "traceparent"}
-            found.setdefault(int(job_id), {name: request[name] for name in others})
-    return found
+            option_names = request.keys() - {"name", "payload", "traceparent"}
+            options_by_id.setdefault(int(job_id), {name: request[name] for name in option_names})
+    return options_by_id
 
 
-def _note_submissions(requests: Iterable[JobRequest]) -> None:
+def _record_submissions(requests: Iterable[JobRequest]) -> None:
     """Records the submissions that have no unique key, because a replay would submit those jobs
     again. `survives_interruptions` reports them."""
     for request in requests:
@@ -831,7 +857,7 @@ def _note_submissions(requests: Iterable[JobRequest]) -> None:
             note_submission(request.name)
 
 
-def _finish(work: Coroutine[Any, Any, None]) -> None:
+def _run_without_loop(work: Coroutine[Any, Any, None]) -> None:
     """Runs a coroutine of the in-memory worker to completion without an event loop. The worker then
     starts a separate loop for each async task."""
     with suppress(StopIteration):
@@ -842,7 +868,7 @@ def _finish(work: Coroutine[Any, Any, None]) -> None:
         )
 
 
-async def _deferred(work: Coroutine[Any, Any, T]) -> T:
+async def _without_running_jobs(work: Coroutine[Any, Any, T]) -> T:
     """Awaits `work` without letting its requests run jobs."""
     token = _DEFERRED.set(True)
     try:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw
 
-from cluster.api.jobs.child_job_submission import refused
+from cluster.api.jobs.child_job_submission import rejected_move_answer
 from cluster.api.jobs.worker_mailbox_operations import mailbox_move
 from cluster.machine.durable.step_journal import MailboxMove
 from cluster.machine.effects import new_effects
@@ -40,25 +40,25 @@ class NodeMailbox:
         with self._lock:
             if not self._is_live():
                 return None
-            message = delivery.take(self._node.state, self._job_id, topics)
+            message = delivery.take_message(self._node.state, self._job_id, topics)
         if message is None:
             return None
         return Taken(str(message.id), message.topic, Raw(message.payload))
 
     def apply(self, step_move: StepMove) -> MoveAnswer:
-        asked = Move(
+        request = Move(
             str(self._job_id), 1, 1, step_move.kind, value=step_move.value,
             events=[*step_move.events], wait=step_move.wait,
         )  # fmt: skip
         with self._lock:
             state = self._node.state
-            move = mailbox_move(self._node.services, state.now_ms, self._job_id, asked)
+            move = mailbox_move(self._node.services, state.now_ms, self._job_id, request)
             assert isinstance(move, MailboxMove)
             job = state.tables.jobs.get(self._job_id)
             code = 0 if job is None else delivery.apply_move(state, job, move, new_effects())
-        return refused(code) if code else MoveAnswer()
+        return rejected_move_answer(code) if code else MoveAnswer()
 
     def begin_again(self) -> None:
         with self._lock:
             if (job := self._node.state.tables.jobs.get(self._job_id)) is not None:
-                delivery.begin_again(self._node.state, job)
+                delivery.reset_for_restart(self._node.state, job)

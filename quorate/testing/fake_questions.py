@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 def views(runs: Iterable[Run]) -> Iterator[QuestionView]:
     """Yields the open questions of these jobs."""
     for run in runs:
-        for number, asked in run.questions.items():
+        for number, question in run.questions.items():
             yield QuestionView(
-                f"{run.assignment.job_id}-{number}", asked.text, asked.note, asked.schema,
-                to=asked.to, job_id=str(run.assignment.job_id), queue=run.assignment.queue,
+                f"{run.assignment.job_id}-{number}", question.text, question.note, question.schema,
+                to=question.to, job_id=str(run.assignment.job_id), queue=run.assignment.queue,
             )  # fmt: skip
 
 
@@ -31,26 +31,28 @@ def respond(
 ) -> Response:
     """Answers a request to /v1/questions; `rest` is the rest of its path. The questions of durable
     functions come from `runs`. The node knows only the questions of workflows."""
-    asked = {view.id: view for view in views(runs)}
+    open_questions = {view.id: view for view in views(runs)}
     if not rest:
         response = ask_node()
         if response.status >= 400:
             return response
         page = response.json()
-        return _json({**page, "items": [*asked.values(), *page["items"]]})
-    if rest[0] not in asked:
+        return _json({**page, "items": [*open_questions.values(), *page["items"]]})
+    if rest[0] not in open_questions:
         return ask_node()
-    return _json(_answer(runs, asked[rest[0]], body) if rest[1:] else asked[rest[0]])
+    return _json(
+        _answer(runs, open_questions[rest[0]], body) if rest[1:] else open_questions[rest[0]]
+    )
 
 
-def _answer(runs: Iterable[Run], found: QuestionView, body: bytes) -> QuestionView:
+def _answer(runs: Iterable[Run], question: QuestionView, body: bytes) -> QuestionView:
     request = msgspec.json.decode(body, type=AnswerRequest)
-    schema: Any = msgspec.json.decode(msgspec.json.encode(found.schema))
-    if (wrong := misfit(schema, msgspec.json.decode(request.value))) is not None:
-        raise ValidationError(f"the answer's value{wrong.pointer} is invalid: {wrong.text}")
-    run = next(run for run in runs if str(run.assignment.job_id) == found.job_id)
-    run.answer(int(found.id.rpartition("-")[2]), request.value)
-    return msgspec.structs.replace(found, status="answered", answered_by="test")
+    schema: Any = msgspec.json.decode(msgspec.json.encode(question.schema))
+    if (mismatch := misfit(schema, msgspec.json.decode(request.value))) is not None:
+        raise ValidationError(f"the answer's value{mismatch.pointer} is invalid: {mismatch.text}")
+    run = next(run for run in runs if str(run.assignment.job_id) == question.job_id)
+    run.answer(int(question.id.rpartition("-")[2]), request.value)
+    return msgspec.structs.replace(question, status="answered", answered_by="test")
 
 
 def _json(value: Any) -> Response:

@@ -21,12 +21,12 @@ def check_incident(file: str | os.PathLike[str]) -> None:
         check_incident("mail.incident")
     """
     command = command_of("cluster.insight.replay", "run", os.fspath(file))
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode and not done.stdout:
-        raise ValueError(done.stderr.strip())
-    if done.returncode:
+    completed = subprocess.run(command, capture_output=True, text=True, check=False)
+    if completed.returncode and not completed.stdout:
+        raise ValueError(completed.stderr.strip())
+    if completed.returncode:
         with redirect_stdout(io.StringIO()) as report:
-            show_replay(json.loads(done.stdout))
+            show_replay(json.loads(completed.stdout))
         raise AssertionError(
             "the problem recorded by `quorate incident export` still occurs when its log is "
             f"replayed:\n{report.getvalue()}"

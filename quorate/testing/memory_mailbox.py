@@ -58,13 +58,13 @@ class MemoryMailbox:
     @property
     def unread(self) -> list[Any]:
         """The payloads of the messages that the function has not received."""
-        left = [each for each in self._messages if each.id not in self._received]
-        return [msgspec.json.decode(each.payload) for each in left]
+        messages = [each for each in self._messages if each.id not in self._received]
+        return [msgspec.json.decode(each.payload) for each in messages]
 
     def copy(self) -> MemoryMailbox:
-        made = MemoryMailbox()
-        vars(made).update({name: copy.copy(value) for name, value in vars(self).items()})
-        return made
+        clone = MemoryMailbox()
+        vars(clone).update({name: copy.copy(value) for name, value in vars(self).items()})
+        return clone
 
     def take(self, topics: Collection[str]) -> Taken | None:
         for message in self._messages:

@@ -30,7 +30,7 @@ from cluster.actors.services_for_api import AttemptError
 from cluster.api.app import build_app
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import find_job
-from cluster.api.jobs.output_limits import Outputs
+from cluster.api.jobs.output_limits import OutputChecker
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
@@ -38,7 +38,11 @@ from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import DUE
 from cluster.machine.views import JobView
-from cluster.machine.workers.job_requirements import PARTS, RESOURCE, meets_requirements
+from cluster.machine.workers.job_requirements import (
+    AMOUNT_SCALE,
+    RESOURCE_PREFIX,
+    meets_requirements,
+)
 from cluster.machine.workflows import views as workflow_views
 from cluster.machine.workflows.table import AWAITED, RUNNING, await_key
 from cluster.schedule_timing_types import KEY_BUCKET_MS
@@ -69,10 +73,10 @@ class SkippingClock:
     def read(self) -> None:
         """Samples the current time for `now_ms`. Call this in the test's thread, where a library
         may have frozen the time."""
-        self._read_ms = round(time.time() * 1000)
+        self._sampled_ms = round(time.time() * 1000)
 
     def now_ms(self) -> int:
-        return self._read_ms + self.skipped_ms
+        return self._sampled_ms + self.skipped_ms
 
     def monotonic_ms(self) -> int:
         return round(self._loop.time() * 1000)
@@ -138,7 +142,7 @@ class MemoryNode(SingleNode):
     """The in-memory node. Run each of its coroutine methods through `call`."""
 
     start_level = HIGHEST_LEVEL
-    # No worker is ever lost, and `_catch_up` fires the timers.
+    # No worker is ever lost, and `_fire_due_timers` fires the timers.
     duties = (Dispatcher, Scheduler, Replanner)
     open_history = MemoryHistory  # type: ignore[assignment]
 
@@ -169,17 +173,17 @@ class MemoryNode(SingleNode):
 
     async def _open(self) -> None:
         self.assemble(seed=0)
-        self.raft.on_effects(self._on_ended, "jobs_finished")
+        self.raft.on_effects(self._on_jobs_finished, "jobs_finished")
         await self.raft.consensus.start()
         await self.raft.joined()
         self._runner = web.AppRunner(build_app(self.services), access_log=None)
         await self._runner.setup()
 
-    def _on_ended(self, effects: Effects, index: int) -> None:
+    def _on_jobs_finished(self, effects: Effects, index: int) -> None:
         self.ended_ids += [each.job.id for each in effects.jobs_finished]
 
     def close(self) -> None:
-        self.call(self._shut())
+        self.call(self._shutdown())
         self._thread.shutdown()
         self._loop.close()
         self._folder.cleanup()
@@ -187,7 +191,7 @@ class MemoryNode(SingleNode):
         if (cache := getattr(web_app, "_cached_build_middleware", None)) is not None:
             cache.cache_clear()
 
-    async def _shut(self) -> None:
+    async def _shutdown(self) -> None:
         await self._runner.cleanup()
         await self.leader_duties.stopped()
         await self.history.close()
@@ -201,7 +205,7 @@ class MemoryNode(SingleNode):
     async def request(
         self, method: str, path: str, query: Mapping[str, Any], head: Mapping[str, str], body: bytes
     ) -> Response:
-        await self._catch_up()
+        await self._fire_due_timers()
         target = f"{path}?{urlencode(query, doseq=True)}" if query else path
         headers = {**head, "Host": HOST, "Content-Length": str(len(body))}
         lines = [f"{method} {target} HTTP/1.0", *map(": ".join, headers.items()), "", ""]
@@ -240,21 +244,26 @@ class MemoryNode(SingleNode):
 
     async def _register(self, labels: dict[str, str], known_id: int = 0) -> None:
         spec = WorkerSpec("eager", SLOTS, ("*",), self._tasks, labels)
-        running = [*self.registry.held(known_id).items()]
+        running = [*self.registry.held_attempts(known_id).items()]
         worker_id, _ = await self.registry.register(spec, known_id, running, self.inbox)
         self._workers[worker_id] = spec
 
     async def _meet_requirements(self, job_ids: Iterable[int]) -> None:
         """Adds a worker for each set of labels and resources that these jobs require."""
         keys = self.state.tables.job_keys
-        for wants in dict.fromkeys(map(keys.wants, job_ids)) if keys.placed else ():
-            if wants is None or any(
-                meets_requirements(spec.labels, wants) for spec in self._workers.values()
+        for requirements in (
+            dict.fromkeys(map(keys.wants, job_ids)) if keys.sets_with_requirements else ()
+        ):
+            if requirements is None or any(
+                meets_requirements(spec.labels, requirements) for spec in self._workers.values()
             ):
                 continue
-            ample = {RESOURCE + name: str(-(-n // PARTS) * 100) for name, n in wants.resources}
-            labels = {**ample, **dict(wants.requires)}
-            if meets_requirements(labels, wants):
+            resource_labels = {
+                RESOURCE_PREFIX + name: str(-(-n // AMOUNT_SCALE) * 100)
+                for name, n in requirements.resources
+            }
+            labels = {**resource_labels, **dict(requirements.requires)}
+            if meets_requirements(labels, requirements):
                 await self._register(labels)
 
     def take(self, pending: Collection[int]) -> Assignment | None:
@@ -269,7 +278,7 @@ class MemoryNode(SingleNode):
         return self.inbox.jobs.pop(0) if self.inbox.jobs else None
 
     async def _offer_slot(self, worker_id: int) -> None:
-        await self._catch_up()
+        await self._fire_due_timers()
         self.registry.grant(worker_id, 1)
 
     async def _withdraw_slot(self, worker_id: int) -> None:
@@ -277,11 +286,15 @@ class MemoryNode(SingleNode):
 
     def _holder(self, job: Assignment) -> int:
         """Returns the id of the worker that holds this attempt, even if the job was cancelled."""
-        return next((each for each in self._workers if job.job_id in self.registry.held(each)), 0)
+        return next(
+            (each for each in self._workers if job.job_id in self.registry.held_attempts(each)), 0
+        )
 
     async def complete(self, job: Assignment, output: bytes, log: str | None) -> None:
         """Completes the job, or fails it if the node refuses its output."""
-        fault = Outputs(self.raft, self.settings.output_max_bytes).fault_of(job.job_id, output)
+        fault = OutputChecker(self.raft, self.settings.output_max_bytes).fault_of(
+            job.job_id, output
+        )
         if fault is not None:
             await self.fail(job, fault.code, fault.message, False, log)
             return
@@ -299,7 +312,7 @@ class MemoryNode(SingleNode):
 
     # -- time ------------------------------------------------------------------------------------
 
-    async def _catch_up(self) -> None:
+    async def _fire_due_timers(self) -> None:
         """Fires the timers that are due."""
         due_ms = self.state.timers.wheel.next_due_ms()
         if due_ms is not None and due_ms <= self.raft.now_ms:
@@ -325,7 +338,7 @@ class MemoryNode(SingleNode):
         due: dict[int, list[int]] = {}
         for job_id in job_ids:
             job = self.state.tables.jobs.get(job_id)
-            if job is not None and job.state in WAITS and job.run_at_ms != lifecycle.FOR_JOBS_MS:
+            if job is not None and job.state in WAITS and job.run_at_ms != lifecycle.BLOCKED_DUE_MS:
                 due.setdefault(job.run_at_ms, []).append(job_id)
         return due[min(due)] if due else []
 
@@ -333,7 +346,7 @@ class MemoryNode(SingleNode):
         """Makes the jobs due now. Changing the state directly is safe, because there is no log and
         no replica."""
         state = self.state
-        for job in filter(None, state.own_all(sorted(job_ids))):
+        for job in filter(None, state.mutable_jobs(sorted(job_ids))):
             state.timers.release(job)
             job.run_at_ms = state.now_ms
             job.timer = state.timers.add(job.run_at_ms, DUE, [job.id])
@@ -346,18 +359,20 @@ class MemoryNode(SingleNode):
         due now. Returns whether any time was skipped.
         """
         state = self.state
-        for flow in filter(None, map(state.tables.workflows.by_id.get, workflow_ids)):
-            timed = {n: s for n, s in enumerate(flow.steps) if s.due_ms and s.state == RUNNING}
-            waits = [flow.plans[place].wait for place in timed]
-            if flow.state != RUNNING or all(wait is None or wait.event for wait in waits):
+        for workflow in filter(None, map(state.tables.workflows.by_id.get, workflow_ids)):
+            timed_steps = {
+                n: s for n, s in enumerate(workflow.steps) if s.due_ms and s.state == RUNNING
+            }
+            waits = [workflow.plans[index].wait for index in timed_steps]
+            if workflow.state != RUNNING or all(wait is None or wait.event for wait in waits):
                 continue
             second_ms = self.raft.now_ms // KEY_BUCKET_MS * KEY_BUCKET_MS
-            skipped_ms = max(min(step.due_ms for step in timed.values()) - second_ms, 0)
-            if flow.deadline_ms:
-                flow.deadline_ms -= skipped_ms
-            for place, step in timed.items():
+            skipped_ms = max(min(step.due_ms for step in timed_steps.values()) - second_ms, 0)
+            if workflow.deadline_ms:
+                workflow.deadline_ms -= skipped_ms
+            for index, step in timed_steps.items():
                 step.due_ms -= skipped_ms
-                state.timers.expire_key(AWAITED + await_key(flow.id, place), step.due_ms)
+                state.timers.expire_key(AWAITED + await_key(workflow.id, index), step.due_ms)
             await self._tick()
             return skipped_ms > 0
         return False

@@ -65,32 +65,34 @@ class MemoryStore(Store):
         self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
         self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
         self.mailbox: Mailbox = MemoryMailbox()
-        self._positions: dict[str, int] = {}
+        self._event_cursors: dict[str, int] = {}
         self._unclaimed: set[int] = set()  # The numbers of events that were given back.
-        self._skipped = 0.0
-        self._due: dict[int, float] = {}  # When each sleep, wait and retry delay ends, by number.
+        self._skipped_seconds = 0.0
+        self._due_times: dict[
+            int, float
+        ] = {}  # When each sleep, wait and retry delay ends, by number.
         self._listeners: list[Callable[[], None]] = []
 
     # -- for tests -------------------------------------------------------------------------------
 
     def time(self) -> float:
         """Returns the store's monotonic time in seconds."""
-        return asyncio.get_running_loop().time() + self._skipped
+        return asyncio.get_running_loop().time() + self._skipped_seconds
 
     def now(self) -> datetime:
         """Returns the real time of day, plus all the time that was skipped."""
-        return datetime.now(UTC) + timedelta(seconds=self._skipped)
+        return datetime.now(UTC) + timedelta(seconds=self._skipped_seconds)
 
     def jump(self, seconds: float) -> None:
         """Advances the clock and wakes the function."""
-        self._skipped += max(seconds, 0.0)
+        self._skipped_seconds += max(seconds, 0.0)
         self._notify()
 
     def enter(self) -> None:
         """Advances the clock to when the suspended function is due again."""
         if self.away_until is not None:
-            away, self.away_until = self.away_until, None
-            self.jump(away - self.time())
+            due_at, self.away_until = self.away_until, None
+            self.jump(due_at - self.time())
 
     def send(self, event: str, payload: Any = None) -> None:
         """Sends an event. It is kept if the function does not wait for it yet."""
@@ -111,12 +113,14 @@ class MemoryStore(Store):
         """Answers the open question with this wait number."""
         del self.questions[number]
         wait = next(wait for wait in self.waiting if wait.number == number)
-        self._end(wait, "completed", value, by=by)
+        self._end_wait(wait, "completed", value, by=by)
         self._notify()
 
     def put(self, name: Name, value: Any) -> None:
         """Records a step as completed with this result."""
-        self._add(names.key_of(name), "step", "completed", Raw(payloads.encode_result(value)))
+        self._add_record(
+            names.key_of(name), "step", "completed", Raw(payloads.encode_result(value))
+        )
 
     @property
     def names(self) -> list[Any]:
@@ -125,12 +129,12 @@ class MemoryStore(Store):
 
     def due_of(self, wait: StepView) -> float:
         """Returns when the wait times out, on the store's clock."""
-        return self._due[wait.number]
+        return self._due_times[wait.number]
 
     @property
     def unread(self) -> list[Sent]:
         """Events that the function has not waited for."""
-        return [each for each in self.sent if each.number > self._positions.get(each.name, 0)]
+        return [each for each in self.sent if each.number > self._event_cursors.get(each.name, 0)]
 
     def _notify(self) -> None:
         for listener in self._listeners:
@@ -145,10 +149,10 @@ class MemoryStore(Store):
         self._listeners = [listener]  # Only the latest attempt listens.
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
-        ended = [self._now(item) for item in self.ended[after:]]
+        ended = [self._current_view(item) for item in self.ended[after:]]
         now = self.time()
         waiting = [
-            replace(item, due_seconds=max(self._due[item.number] - now, 0.0))
+            replace(item, due_seconds=max(self._due_times[item.number] - now, 0.0))
             for item in self.waiting
         ]
         return StepsAnswer(
@@ -159,31 +163,31 @@ class MemoryStore(Store):
             logged=self.logged,
         )
 
-    def _now(self, item: StepView) -> StepView:
-        due = self._due.get(item.number, 0.0)
-        left = due - self.time()
-        if left <= 0:
+    def _current_view(self, item: StepView) -> StepView:
+        due = self._due_times.get(item.number, 0.0)
+        remaining_seconds = due - self.time()
+        if remaining_seconds <= 0:
             return (
                 replace(item, ended_at=_to_datetime(due)) if due and item.kind == "sleep" else item
             )
         status = "waiting" if item.kind == "sleep" else item.status
-        return replace(item, status=status, ended_at=None, due_seconds=left)
+        return replace(item, status=status, ended_at=None, due_seconds=remaining_seconds)
 
     async def send_move(self, move: StepMove) -> MoveAnswer:
         self.moves.append(move)
         if move.value is not UNSET and (fault := size_fault(len(bytes(move.value)))):
             return MoveAnswer("payload_too_large", fault)
         if move.kind == "leave":
-            return self._leave(move)
+            return self._suspend(move)
         if move.kind in MOVES:
             return self._give_back(move) if move.known else self.mailbox.apply(move)
         if move.kind in ("wait", "receive"):
-            self._open(move)
+            self._open_wait(move)
         elif move.kind == "missed":
-            found = [item for item in self.waiting if item.number == move.wait]
-            if not found:
+            matches = [item for item in self.waiting if item.number == move.wait]
+            if not matches:
                 return MoveAnswer("news")
-            self._end(found[0], "missed")
+            self._end_wait(matches[0], "missed")
             return MoveAnswer(number=len(self.ended))
         elif move.kind == "again":
             self.ended, self.waiting, self.renewed_with = self.take_unclaimed(), [], move.value
@@ -192,16 +196,16 @@ class MemoryStore(Store):
             self.waiting = [item for item in self.waiting if item.number != move.wait]
         elif move.kind in ("sleep", "slept"):
             value = move.value if move.value is not UNSET else NULL
-            number = self._add(move.name, "sleep", "completed", value, move.began)
-            self._due[number] = self.time() + move.seconds
+            number = self._add_record(move.name, "sleep", "completed", value, move.began)
+            self._due_times[number] = self.time() + move.seconds
             return MoveAnswer(number=number)
         else:
             value = move.value if move.value is not UNSET else NULL
-            number = self._add(move.name, "step", ENDS[move.kind], value, move.began)
+            number = self._add_record(move.name, "step", ENDS[move.kind], value, move.began)
             if move.kind == "tried":
-                pause = move.pause if move.pause is not None else self.retry_seconds
-                self._due[number] = self.time() + pause
-                return MoveAnswer(seconds=pause, number=number)
+                retry_delay = move.pause if move.pause is not None else self.retry_seconds
+                self._due_times[number] = self.time() + retry_delay
+                return MoveAnswer(seconds=retry_delay, number=number)
             return MoveAnswer(number=number)
         return MoveAnswer()
 
@@ -218,7 +222,7 @@ class MemoryStore(Store):
             for new, old in enumerate(numbers, 1)
         ]
 
-    def _leave(self, move: StepMove) -> MoveAnswer:
+    def _suspend(self, move: StepMove) -> MoveAnswer:
         if move.known != sum(item.kind in WAITS and not _is_missed(item) for item in self.ended):
             return MoveAnswer("news")
         if self.idle == "leave":
@@ -228,13 +232,13 @@ class MemoryStore(Store):
             self.jump(move.seconds)
         return MoveAnswer("news")
 
-    def _open(self, move: StepMove) -> None:
+    def _open_wait(self, move: StepMove) -> None:
         kind = "message" if move.kind == "receive" else "event"
         wait = StepView(
             msgspec.json.decode(move.name), kind, "waiting", move.wait, move.began,
             event="\n".join(move.events),
         )  # fmt: skip
-        self._due[move.wait] = self.time() + move.seconds
+        self._due_times[move.wait] = self.time() + move.seconds
         self.waiting.append(wait)
         if move.question is not None:
             self.questions[move.wait] = move.question
@@ -246,28 +250,30 @@ class MemoryStore(Store):
     def _take_event(self, wait: StepView) -> bool:
         """Completes the wait with its oldest undelivered event or message. Returns whether there
         was one."""
-        asked = (wait.event or "").split("\n")
+        event_names = (wait.event or "").split("\n")
         if wait.kind == "message":
-            if (message := self.mailbox.take(asked)) is not None:
-                self._end(wait, "completed", message.payload, message.topic)
+            if (message := self.mailbox.take(event_names)) is not None:
+                self._end_wait(wait, "completed", message.payload, message.topic)
                 self.ended[-1] = replace(self.ended[-1], message_id=message.id)
             return message is not None
-        found = [
-            e for e in self.sent if e.name in asked and e.number > self._positions.get(e.name, 0)
+        matches = [
+            e
+            for e in self.sent
+            if e.name in event_names and e.number > self._event_cursors.get(e.name, 0)
         ]
-        if found:
-            self._positions[found[0].name] = found[0].number
-            self._end(wait, "completed", found[0].payload, found[0].name)
-        return bool(found)
+        if matches:
+            self._event_cursors[matches[0].name] = matches[0].number
+            self._end_wait(wait, "completed", matches[0].payload, matches[0].name)
+        return bool(matches)
 
-    def _end(
+    def _end_wait(
         self, wait: StepView, status: str, value: Raw = NULL, event: str = "", by: str = ""
     ) -> None:
         self.waiting.remove(wait)
         self.questions.pop(wait.number, None)
-        self._add(names.read(wait.name), wait.kind, status, value, wait.began, event, by)
+        self._add_record(names.read(wait.name), wait.kind, status, value, wait.began, event, by)
 
-    def _add(
+    def _add_record(
         self, name: bytes, kind: str, status: str,
         value: Raw = NULL, began: int = 0, event: str = "", by: str = "",
     ) -> int:  # fmt: skip

@@ -44,38 +44,38 @@ class Script:
     prefixes of `ctx.part`, to results. If a result is an exception, the step raises it."""
 
     def __init__(self, steps: Mapping[Name, Any], answers: Mapping[Name, Any]) -> None:
-        self._given = {names.key_of(name): value for name, value in steps.items()}
+        self._mocked_results = {names.key_of(name): value for name, value in steps.items()}
         self._answers = {names.key_of(name): value for name, value in answers.items()}
         self._answered: set[bytes] = set()
-        self._steps: set[bytes] = set()  # The steps that were called.
+        self._called_steps: set[bytes] = set()  # The steps that were called.
         self.asked: dict[bytes, Asked] = {}
         self.raised: dict[bytes, Exception] = {}
 
     def note(self, key: bytes, values: Iterable[Any]) -> None:
         """Records that the function reached this step or wait with these arguments."""
-        self.asked[key] = Asked(self._place(key), tuple(map(_text_of, values)))
+        self.asked[key] = Asked(self._place(key), tuple(map(_json_or_none, values)))
 
     def _place(self, key: bytes) -> str:
         return calling_place()
 
     def call_of(self, key: bytes, call: Call, returns: Any) -> Call:
         """Returns the function to call for this step: its mock, or else `call`."""
-        self._steps.add(key)
-        called = _giving(self._given[key]) if key in self._given else call
+        self._called_steps.add(key)
+        function = _mock_call(self._mocked_results[key]) if key in self._mocked_results else call
 
-        async def keep() -> Any:
+        async def call_and_record() -> Any:
             try:
-                return await called()
+                return await function()
             except Exception as error:
                 self.raised[key] = error
                 raise
 
-        return keep
+        return call_and_record
 
     def check(self, key: bytes, returns: Any) -> None:
         """Raises TypeError if the mocked result does not match the step's return type."""
-        value = self._given.get(key)
-        if key not in self._given or isinstance(value, BaseException):
+        value = self._mocked_results.get(key)
+        if key not in self._mocked_results or isinstance(value, BaseException):
             return
         label = f"the value in `steps` for {names.format_key(key)!r}"
         try:
@@ -85,37 +85,37 @@ class Script:
 
     def answer_to(self, key: bytes, question: Question) -> Raw | None:
         """Returns the prepared answer for the question's name or text, or None."""
-        by_text = msgspec.json.encode(question.text)
-        found = next((each for each in (key, by_text) if each in self._answers), None)
-        if found is None:
+        text_key = msgspec.json.encode(question.text)
+        answer_key = next((each for each in (key, text_key) if each in self._answers), None)
+        if answer_key is None:
             return None
-        self._answered.add(found)
-        text = payloads.encode(self._answers[found])
+        self._answered.add(answer_key)
+        text = payloads.encode(self._answers[answer_key])
         schema, value = msgspec.json.decode(question.schema), msgspec.json.decode(text)
-        if (wrong := misfit(schema, value)) is not None:
-            label = names.format_key(found)
+        if (mismatch := misfit(schema, value)) is not None:
+            label = names.format_key(answer_key)
             raise TypeError(
                 f"the value in `answers` for {label!r} does not match the question's type: "
-                f"{wrong.text}"
+                f"{mismatch.text}"
             )
         return Raw(text)
 
     def is_final(self, key: bytes) -> bool:
         """Returns whether the step's mock is a final error, which must not be retried."""
-        return isinstance(self._given.get(key), BaseException)
+        return isinstance(self._mocked_results.get(key), BaseException)
 
     def unused(self) -> str:
         """Describes a mock that was not used, or returns an empty string."""
-        for key in self._given.keys() & self.asked.keys() - self._steps:
+        for key in self._mocked_results.keys() & self.asked.keys() - self._called_steps:
             label = f"`steps` has {names.format_key(key)!r}, which is a wait and not a step"
             return f"{label}: give answers to questions in `answers`, and events in `events`"
-        given = {"steps": self._given, "answers": self._answers}
+        mocks = {"steps": self._mocked_results, "answers": self._answers}
         used = {*self.asked, *self._answered}
-        for label, by_key in given.items():
+        for label, by_key in mocks.items():
             unused = [repr(names.format_key(key)) for key in by_key if key not in used]
             if unused:
-                asked = ", ".join(repr(names.format_key(key)) for key in self.asked) or "nothing"
-                return f"`{label}` has {', '.join(unused)}, but the function only reached {asked}"
+                reached = ", ".join(repr(names.format_key(key)) for key in self.asked) or "nothing"
+                return f"`{label}` has {', '.join(unused)}, but the function only reached {reached}"
         return ""
 
 
@@ -130,37 +130,37 @@ class Replay(Script):
         super().__init__({}, {})
         self._answers = whole._answers
         self._reference_script = whole
-        self._ended = {
+        self._recorded_steps = {
             names.read(item.name): item
             for item in ended
             if item.kind == "step" and item.status != "retrying" and item.number > saved
             if decision_of(item) is None
         }
-        self._replay_queue = ReplayQueue(self._ended)
+        self._replay_queue = ReplayQueue(self._recorded_steps)
 
     def _place(self, key: bytes) -> str:
-        before = self._reference_script.asked.get(key)
-        return calling_place() if before is None else before.place
+        reference_step = self._reference_script.asked.get(key)
+        return calling_place() if reference_step is None else reference_step.place
 
     def check(self, key: bytes, returns: Any) -> None:
         """Does nothing, because the uninterrupted run has checked the result."""
 
     def is_final(self, key: bytes) -> bool:
-        return key in self._ended and self._ended[key].status == "failed"
+        return key in self._recorded_steps and self._recorded_steps[key].status == "failed"
 
     def call_of(self, key: bytes, call: Call, returns: Any) -> Call:
-        async def give() -> Any:
-            found = self._ended.pop(key, None)
-            if found is None:
+        async def replay_result() -> Any:
+            recorded = self._recorded_steps.pop(key, None)
+            if recorded is None:
                 if key not in self._reference_script.asked:
                     raise Diverged
                 return await asyncio.Future()  # The step was cancelled in the uninterrupted run.
-            await self._replay_queue.turn(found.number)
-            if found.status == "failed":
+            await self._replay_queue.turn(recorded.number)
+            if recorded.status == "failed":
                 raise self._reference_script.raised[key]
-            return found.result
+            return recorded.result
 
-        return give
+        return replay_result
 
 
 class ScriptedFunction(Function):
@@ -198,7 +198,7 @@ class ScriptedFunction(Function):
         return await super().wait(name, wanted, value)
 
 
-def _giving(value: Any) -> Call:
+def _mock_call(value: Any) -> Call:
     async def give() -> Any:
         if isinstance(value, BaseException):
             raise value
@@ -212,7 +212,7 @@ def _arguments_of(call: Any) -> list[Any]:
     return [*getattr(call, "args", ()), *getattr(call, "keywords", {}).values()]
 
 
-def _text_of(value: Any) -> bytes | None:
+def _json_or_none(value: Any) -> bytes | None:
     """Returns the value as JSON, or None if it has no JSON form."""
     try:
         return payloads.encode(value)

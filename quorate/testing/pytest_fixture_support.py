@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def _each(enter: Callable[[Scheduler, ExitStack], None]) -> Iterator[None]:
+def _for_each_app(enter: Callable[[Scheduler, ExitStack], None]) -> Iterator[None]:
     """Calls `enter` for every existing application, and for each one created inside the block."""
     with ExitStack() as stack:
 
@@ -35,24 +35,24 @@ def _each(enter: Callable[[Scheduler, ExitStack], None]) -> Iterator[None]:
 
 
 @contextmanager
-def _faked(*, runs: bool) -> Iterator[SubmittedJobs]:
+def _fake_all_apps(*, runs: bool) -> Iterator[SubmittedJobs]:
     jobs = SubmittedJobs()
 
     def enter(app: Scheduler, stack: ExitStack) -> None:
         stack.enter_context(faked(app, FakeCluster(app, {}, runs=runs, jobs=jobs)))
 
-    with _each(enter):
+    with _for_each_app(enter):
         yield jobs
 
 
 def submitted() -> AbstractContextManager[SubmittedJobs]:
     """Applies `quorate.testing.submitted` to all applications."""
-    return _faked(runs=False)
+    return _fake_all_apps(runs=False)
 
 
 def eager() -> AbstractContextManager[SubmittedJobs]:
     """Applies `quorate.testing.eager` to all applications."""
-    return _faked(runs=True)
+    return _fake_all_apps(runs=True)
 
 
 @contextmanager
@@ -77,5 +77,5 @@ def working(url: str, thread: LoopThread) -> Iterator[None]:
         worker = thread.run(begin())
         stack.callback(lambda: thread.run(worker.__aexit__(None, None, None)))
 
-    with _each(enter):
+    with _for_each_app(enter):
         yield

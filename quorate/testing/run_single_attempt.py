@@ -55,7 +55,7 @@ async def _awaited(work: Coroutine[Any, Any, Any]) -> Any:
     return await work
 
 
-async def _run(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
+async def _run(task: Task[Any], payload: bytes, stub: ContextStub) -> Any:
     tools = Tools(1)
     tools.notify_shutdown()  # A batch must not wait for further jobs.
     executor: Executor
@@ -67,7 +67,7 @@ async def _run(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
     else:
         executor = executor_of(task, tools, task.kind)
     try:
-        value = await executor.start(raw, lambda: stub)
+        value = await executor.start(payload, lambda: stub)
         if stub.unawaited is not None:
             stub.unawaited.check()
         return value

@@ -10,9 +10,9 @@ from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.supervisor import Supervisor
 from cluster.clock import Clock
 from cluster.consensus import ConsensusConfig, ProposalCallback, ProposalOutcome, Role
-from cluster.consensus.members.member_list import MemberList, first_members
+from cluster.consensus.members.member_list import MemberList, initial_members
 from cluster.consensus.public_types import ReplicatedMachine, RoleCallback
-from cluster.machine.feature_level_support import BASE_LEVEL, Support
+from cluster.machine.feature_level_support import BASE_LEVEL, LevelSupport
 from cluster.node import Node
 from cluster.raft_state import RaftState
 
@@ -49,7 +49,7 @@ class SoleConsensus:
         return self.applied_index
 
     def members(self) -> MemberList:
-        return first_members([self.node_id])
+        return initial_members([self.node_id])
 
     def peers(self) -> list[Any]:
         return []
@@ -70,10 +70,10 @@ class SingleNode(Node):
         self.settings.data.mkdir(parents=True, exist_ok=True)
         self._level_file.read(joins=False)
         self._build()
-        self.registry._verdicts._rng.seed(seed)
+        self.registry._failure_policy._rng.seed(seed)
 
     def make_raft(  # type: ignore[override]
-        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: LevelSupport
     ) -> RaftState:
         return RaftState(config, clock, own_http, self.log_type, support, self.start_level)
 

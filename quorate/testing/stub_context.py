@@ -164,7 +164,7 @@ class ContextStub(Context):
         interval_start: datetime | None = None,
     ) -> None:
         self.recorder = RecordingPort(worker_id)
-        left = [after.left, *after.checkpoints] if after is not None else []
+        earlier_checkpoints = [after.left, *after.checkpoints] if after is not None else []
         if after is not None:
             self.recorder.store, self.recorder.script = after.recorder.store, after.recorder.script
             if self.recorder.store is not None and after.log_text():
@@ -177,7 +177,7 @@ class ContextStub(Context):
             failures=failures,
             max_retries=max_retries,
             port=self.recorder,
-            checkpoint=left[-1] if left else b"",
+            checkpoint=earlier_checkpoints[-1] if earlier_checkpoints else b"",
         )
         if nominal_at is not None:
             self.logical_time = _logical_time(nominal_at, interval_start)
@@ -264,24 +264,30 @@ class Timer(NamedTuple):
 def first_timer(tasks: Iterable[asyncio.Task[Any]]) -> Timer:
     """Returns the timer of these tasks that ends first. An unknown end counts as infinity."""
     now = asyncio.get_running_loop().time()
-    found = Timer(math.inf, "")
+    earliest = Timer(math.inf, "")
     for task in tasks:
         for step in idle.steps_of(task):
             if step is None:
                 continue
-            timers = [held for held in idle.variables_of(step) if idle.has_timer(held)]
+            timers = [variable for variable in idle.variables_of(step) if idle.has_timer(variable)]
             if timers:
-                found = min(found, Timer(min(map(_when, timers)) - now, _place(step)))
-    return found
+                earliest = min(
+                    earliest, Timer(min(map(_timer_deadline, timers)) - now, _source_location(step))
+                )
+    return earliest
 
 
-def _when(held: Any) -> float:
-    owner = getattr(held, "__self__", held)
+def _timer_deadline(timer: Any) -> float:
+    owner = getattr(timer, "__self__", timer)
     when = getattr(owner, "when", None)
     return float(when()) if callable(when) else math.inf
 
 
-def _place(step: Any) -> str:
-    frame = getattr(step, "cr_frame", None) or getattr(step, "ag_frame", None) or step.gi_frame
+def _source_location(coroutine: Any) -> str:
+    frame = (
+        getattr(coroutine, "cr_frame", None)
+        or getattr(coroutine, "ag_frame", None)
+        or coroutine.gi_frame
+    )
     code = frame.f_code
     return f"{Path(code.co_filename).name}:{frame.f_lineno} in {code.co_name}"

@@ -36,12 +36,12 @@ def place_of(file: str, line: int, function: str) -> str:
 def keeping_origins() -> Iterator[None]:
     """Makes coroutines record where they were created, including those that `asyncio.gather`
     runs."""
-    before = sys.get_coroutine_origin_tracking_depth()
-    sys.set_coroutine_origin_tracking_depth(max(before, ORIGIN_FRAMES))
+    previous_depth = sys.get_coroutine_origin_tracking_depth()
+    sys.set_coroutine_origin_tracking_depth(max(previous_depth, ORIGIN_FRAMES))
     try:
         yield
     finally:
-        sys.set_coroutine_origin_tracking_depth(before)
+        sys.set_coroutine_origin_tracking_depth(previous_depth)
 
 
 def calling_place() -> str:
@@ -55,7 +55,10 @@ def calling_place() -> str:
         frame = frame.f_back
     task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
     origin = None if task is None else getattr(task.get_coro(), "cr_origin", None)
-    return next((place_of(*made) for made in origin or () if is_of_user(made[0])), "")
+    return next(
+        (place_of(*origin_frame) for origin_frame in origin or () if is_of_user(origin_frame[0])),
+        "",
+    )
 
 
 def note_submission(name: str) -> None:
@@ -75,37 +78,37 @@ class NondeterminismDetector:
 
     @contextmanager
     def watch(self) -> Iterator[None]:
-        before = sys.getprofile()
+        previous_profiler = sys.getprofile()
         sys.setprofile(self._on_call)
         threading.setprofile(self._on_call)  # Synchronous functions run in a thread.
         try:
             yield
         finally:
-            sys.setprofile(before)
+            sys.setprofile(previous_profiler)
             threading.setprofile(None)
 
-    def _on_call(self, frame: FrameType, event: str, called: Any) -> None:
-        asks: FrameType | None = None
-        if event == "c_call" and _is_chance(called):
-            asks, name = frame, called.__qualname__
-        elif event == "call" and _makes_chance(frame.f_code):
-            asks, name = frame.f_back, frame.f_code.co_name
-        if asks is None or not is_of_user(asks.f_code.co_filename):
+    def _on_call(self, frame: FrameType, event: str, function: Any) -> None:
+        caller: FrameType | None = None
+        if event == "c_call" and _is_nondeterministic_builtin(function):
+            caller, name = frame, function.__qualname__
+        elif event == "call" and _is_random_function(frame.f_code):
+            caller, name = frame.f_back, frame.f_code.co_name
+        if caller is None or not is_of_user(caller.f_code.co_filename):
             return
         if CURRENT.get(None) is not None and STEP.get() is None:
-            code = asks.f_code
-            place = place_of(code.co_filename, asks.f_lineno, code.co_name)
+            code = caller.f_code
+            place = place_of(code.co_filename, caller.f_lineno, code.co_name)
             self.found.setdefault(place, name)
 
 
-def _makes_chance(code: CodeType) -> bool:
+def _is_random_function(code: CodeType) -> bool:
     return code.co_filename.endswith(MAKERS) and not code.co_name.startswith("_")
 
 
-def _is_chance(called: Any) -> bool:
-    owner = getattr(called, "__self__", None)
+def _is_nondeterministic_builtin(function: Any) -> bool:
+    owner = getattr(function, "__self__", None)
     if isinstance(owner, type):
-        return issubclass(owner, date) and called.__name__ in ("now", "utcnow", "today")
+        return issubclass(owner, date) and function.__name__ in ("now", "utcnow", "today")
     module = getattr(owner, "__name__", "")
-    is_clock = module == "time" and called.__name__ != "sleep"
-    return is_clock or isinstance(owner, random.Random) or called.__name__ == "urandom"
+    is_clock = module == "time" and function.__name__ != "sleep"
+    return is_clock or isinstance(owner, random.Random) or function.__name__ == "urandom"

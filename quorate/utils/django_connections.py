@@ -17,15 +17,15 @@ def are_used() -> bool:
     return django is not None and "django.db" in sys.modules and django.settings.configured
 
 
-def _opened() -> list[Any]:
+def _connections_outside_transaction() -> list[Any]:
     """Returns this thread's connections, except those in a transaction, as in a test."""
-    every = sys.modules["django.db"].connections.all(initialized_only=True)
-    return [each for each in every if not each.in_atomic_block]
+    connections = sys.modules["django.db"].connections.all(initialized_only=True)
+    return [each for each in connections if not each.in_atomic_block]
 
 
 def refresh(context: object = None, error: BaseException | None = None) -> None:
     """Closes this thread's broken or expired connections, except those in a transaction."""
-    for connection in _opened():
+    for connection in _connections_outside_transaction():
         connection.close_if_unusable_or_obsolete()
 
 
@@ -38,13 +38,13 @@ class SharedConnections:
 
     def __init__(self) -> None:
         self._running = 0
-        self._may_be_old = False  # If False, there is no need to switch to Django's thread.
+        self._may_be_stale = False  # If False, there is no need to switch to Django's thread.
         from django.db.backends.signals import connection_created
 
-        connection_created.connect(self._on_new, weak=False, dispatch_uid="quorate")
+        connection_created.connect(self._on_connection_created, weak=False, dispatch_uid="quorate")
 
-    def _on_new(self, **_: Any) -> None:
-        self._may_be_old = True
+    def _on_connection_created(self, **_: Any) -> None:
+        self._may_be_stale = True
 
     def begin(self, context: object) -> None:
         """Counts a job that starts."""
@@ -54,7 +54,7 @@ class SharedConnections:
         """Counts a job that ends, and closes broken or expired connections. The check for broken
         ones is needed only after a failure, because a success proves that the connection works."""
         self._running -= 1
-        if error is not None or (self._may_be_old and not self._running):
+        if error is not None or (self._may_be_stale and not self._running):
             from asgiref.sync import sync_to_async
 
             # A new task has no current exception. Otherwise asgiref would raise that exception
@@ -63,14 +63,17 @@ class SharedConnections:
 
     def _refresh(self) -> None:
         if self._running:
-            for connection in _opened():
+            for connection in _connections_outside_transaction():
                 if connection.errors_occurred and not connection.is_usable():
                     connection.close()
             return
-        self._may_be_old = False
+        self._may_be_stale = False
         refresh()
-        if any(each.connection is not None and each.close_at is not None for each in _opened()):
-            self._may_be_old = True
+        if any(
+            each.connection is not None and each.close_at is not None
+            for each in _connections_outside_transaction()
+        ):
+            self._may_be_stale = True
 
 
 _shared: SharedConnections | None = None

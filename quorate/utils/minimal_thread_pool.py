@@ -37,7 +37,7 @@ class JobThreads:
 
     def __init__(self, threads_max: int | None = None) -> None:
         self._threads_max = threads_max
-        self._started = 0
+        self._thread_count = 0
         self._running = 0  # functions whose end the event loop has not seen
         self._lock = threading.Lock()  # for the following fields
         self._calls: deque[Call] = deque()
@@ -54,10 +54,10 @@ class JobThreads:
         outcome can be cancelled and still learn when the function ends.
         """
         ended = asyncio.get_running_loop().create_future()
-        if self._running == self._started != self._threads_max:
-            name = f"quorate-job_{self._started}"
+        if self._running == self._thread_count != self._threads_max:
+            name = f"quorate-job_{self._thread_count}"
             JobThread(target=self._serve, name=name, daemon=True).start()
-            self._started += 1
+            self._thread_count += 1
         self._running += 1
         with self._lock:
             self._calls.append((ended, function, waiter))
@@ -72,15 +72,15 @@ class JobThreads:
     def _serve(self) -> None:
         thread = threading.current_thread()
         assert isinstance(thread, JobThread)
-        woken = threading.Lock()
-        woken.acquire()
-        while (call := self._next(woken)) is not None:
+        wake_lock = threading.Lock()
+        wake_lock.acquire()
+        while (call := self._next_call(wake_lock)) is not None:
             thread.ended = call[2] or call[0]
             self._answer(*call)
             thread.ended = None
             del call  # Free the job's memory before waiting for the next call.
 
-    def _next(self, woken: threading.Lock) -> Call | None:
+    def _next_call(self, wake_lock: threading.Lock) -> Call | None:
         """Blocks until there is a call. Returns None when the thread is to end."""
         was_woken = False
         while True:
@@ -94,8 +94,8 @@ class JobThreads:
                     return call
                 if self._is_closed:
                     return None
-                self._idle.append(woken)
-            was_woken = woken.acquire()
+                self._idle.append(wake_lock)
+            was_woken = wake_lock.acquire()
 
     def _answer(self, ended: Future, function: Callable[[], Any], waiter: Future | None) -> None:
         value: Any = None

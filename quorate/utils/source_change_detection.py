@@ -14,26 +14,26 @@ class Sources:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._seen = self._scan()
+        self._mtimes = self._scan()
 
     def changed(self) -> str | None:
         """Returns the path of a file that was added, changed or removed since the last call, or
         None."""
-        before, self._seen = self._seen, self._scan()
-        if before == self._seen:
+        previous, self._mtimes = self._mtimes, self._scan()
+        if previous == self._mtimes:
             return None
-        different = before.items() ^ self._seen.items()
-        return os.path.relpath(min(different)[0], self._root)
+        differences = previous.items() ^ self._mtimes.items()
+        return os.path.relpath(min(differences)[0], self._root)
 
     def _scan(self) -> dict[str, int]:
-        found: dict[str, int] = {}
+        mtimes: dict[str, int] = {}
         for folder, names, files in os.walk(self._root):
             names[:] = [n for n in names if n not in SKIPPED and not n.startswith(".")]
             for name in files:
-                if name.endswith(".py") and len(found) < FILES_MAX:
+                if name.endswith(".py") and len(mtimes) < FILES_MAX:
                     path = os.path.join(folder, name)  # noqa: PTH118 - thousands, twice a second
                     try:
-                        found[path] = os.stat(path).st_mtime_ns  # noqa: PTH116
+                        mtimes[path] = os.stat(path).st_mtime_ns  # noqa: PTH116
                     except OSError:  # Deleted during the scan.
                         continue
-        return found
+        return mtimes

@@ -37,27 +37,29 @@ def listen(on_first: Callable[[], None], on_next: Callable[[], None]) -> Callabl
     """
     global _listening
     loop = asyncio.get_running_loop()
-    is_detached = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-    numbers = [number for number in NUMBERS if number != signal.SIGHUP or not is_detached]
-    seen, seen_at = 0, 0.0
+    ignores_sighup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    numbers = [number for number in NUMBERS if number != signal.SIGHUP or not ignores_sighup]
+    signal_count, last_signal_at = 0, 0.0
     timer: asyncio.TimerHandle | None = None
 
     def on_signal(number: int) -> None:
-        nonlocal seen, seen_at
-        if number != signal.SIGHUP and (not seen or loop.time() - seen_at >= SAME_SECONDS):
-            seen, seen_at = seen + 1, loop.time()
-        (on_first if seen <= 1 else on_next)()
+        nonlocal signal_count, last_signal_at
+        if number != signal.SIGHUP and (
+            not signal_count or loop.time() - last_signal_at >= SAME_SECONDS
+        ):
+            signal_count, last_signal_at = signal_count + 1, loop.time()
+        (on_first if signal_count <= 1 else on_next)()
 
-    def begin() -> None:
+    def install_handlers() -> None:
         nonlocal timer
         for number in numbers:
             loop.add_signal_handler(number, on_signal, number)
         # Exit codes of children would be lost.
         if signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        timer = loop.call_later(AGAIN_SECONDS, begin)
+        timer = loop.call_later(AGAIN_SECONDS, install_handlers)
 
-    def undo() -> None:
+    def remove_handlers() -> None:
         global _listening
         _listening -= 1
         if timer is not None:
@@ -65,9 +67,9 @@ def listen(on_first: Callable[[], None], on_next: Callable[[], None]) -> Callabl
         for number in numbers:
             loop.remove_signal_handler(number)
 
-    begin()
+    install_handlers()
     _listening += 1
-    return undo
+    return remove_handlers
 
 
 def _before_fork() -> None:
@@ -77,15 +79,15 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_parent() -> None:
-    before = _masks.__dict__.pop("before", None)
-    if before is not None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    previous_mask = _masks.__dict__.pop("before", None)
+    if previous_mask is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 def _after_fork_in_child() -> None:
     global _listening
-    before = _masks.__dict__.pop("before", None)
-    if before is None:
+    previous_mask = _masks.__dict__.pop("before", None)
+    if previous_mask is None:
         return
     _listening = 0
     signal.set_wakeup_fd(-1)
@@ -93,7 +95,7 @@ def _after_fork_in_child() -> None:
         if signal.getsignal(number) != signal.SIG_IGN:
             is_interrupt = number == signal.SIGINT
             signal.signal(number, signal.default_int_handler if is_interrupt else signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 if hasattr(os, "register_at_fork"):

@@ -33,26 +33,26 @@ class LogStreamParser:
     index it has received complete entries."""
 
     def __init__(self) -> None:
-        self._rest = bytearray()
-        self._has_begun = False
+        self._buffer = bytearray()
+        self._has_read_magic = False
 
     def feed(self, piece: bytes) -> Iterator[int]:
         """Consumes a chunk and yields the index of each complete record. Raises ValueError if the
         stream is not a log."""
-        rest, start = self._rest, 0
-        rest += piece
-        if not self._has_begun and len(rest) >= len(MAGIC):
-            if not rest.startswith(MAGIC):
+        buffer, start = self._buffer, 0
+        buffer += piece
+        if not self._has_read_magic and len(buffer) >= len(MAGIC):
+            if not buffer.startswith(MAGIC):
                 raise ValueError(
                     "the downloaded data is not a stream of Raft log entries: check that the "
                     "address belongs to a Quorate node"
                 )
-            self._has_begun, start = True, len(MAGIC)
-        while self._has_begun and len(rest) >= start + HEAD.size:
-            index, _, length, _ = HEAD.unpack_from(rest, start)
+            self._has_read_magic, start = True, len(MAGIC)
+        while self._has_read_magic and len(buffer) >= start + HEAD.size:
+            index, _, length, _ = HEAD.unpack_from(buffer, start)
             end = start + HEAD.size + length
-            if len(rest) < end:
+            if len(buffer) < end:
                 break
-            yield index or SYNCED.unpack_from(rest, start + HEAD.size)[0]
+            yield index or SYNCED.unpack_from(buffer, start + HEAD.size)[0]
             start = end
-        del rest[:start]
+        del buffer[:start]

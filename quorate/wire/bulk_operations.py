@@ -82,8 +82,8 @@ NOT_ASKED = ("schedule_id", "older_than_seconds")
 
 
 def _unsupported_filter(request: Any) -> Broken | None:
-    wanted = request.filter
-    if wanted is None or all(getattr(wanted, name) is None for name in NOT_ASKED):
+    job_filter = request.filter
+    if job_filter is None or all(getattr(job_filter, name) is None for name in NOT_ASKED):
         return None
     message = (
         "a status request cannot filter by schedule or age: list the runs of the schedule instead"

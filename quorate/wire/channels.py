@@ -45,25 +45,25 @@ Secret = Annotated[
 
 
 def _check_kind_fields(request: Any) -> Broken | None:
-    needed, allowed = FIELDS[request.kind]
+    required, optional = FIELDS[request.kind]
     for field in ("url", "secret", "sender", "receivers"):
         is_given = getattr(request, field) is not None
-        if field in needed and not is_given:
+        if field in required and not is_given:
             return f"/{field}", f"a channel of kind {request.kind} needs this field"
-        if is_given and field not in (*needed, *allowed):
+        if is_given and field not in (*required, *optional):
             return f"/{field}", f"a channel of kind {request.kind} does not take this field"
     return None
 
 
-def _of_kind(kind: str) -> Schema:
-    needed, allowed = FIELDS[kind]
+def _schema_of_kind(kind: str) -> Schema:
+    required, optional = FIELDS[kind]
     fields: dict[str, Schema] = dict.fromkeys(("url", "secret", "sender", "receivers"), NULL)
-    fields.update(dict.fromkeys(needed, GIVEN), kind={"const": kind})
-    for field in allowed:
+    fields.update(dict.fromkeys(required, GIVEN), kind={"const": kind})
+    for field in optional:
         del fields[field]
     if kind != "pagerduty":
         fields["url"] = {"type": "string", "pattern": SMTP if kind == "email" else HTTP}
-    return with_fields(fields, "kind", *needed)
+    return with_fields(fields, "kind", *required)
 
 
 class ChannelRequest(Request):
@@ -71,7 +71,7 @@ class ChannelRequest(Request):
     back."""
 
     RULES = Rules(
-        Rule(_check_kind_fields, lambda _: {"anyOf": [_of_kind(kind) for kind in FIELDS]}),
+        Rule(_check_kind_fields, lambda _: {"anyOf": [_schema_of_kind(kind) for kind in FIELDS]}),
     )
 
     kind: Kind

@@ -58,16 +58,16 @@ class Rules:
 
     def broken(self, request: Any) -> Broken | None:
         """Returns the request's first violation, or None."""
-        for judge in self._always:
-            if found := judge(request):
-                return found
+        for check in self._always:
+            if violation := check(request):
+                return violation
         if not self._by_field or (values := self._values(request)) == self._none:
             return None
-        for value, judges in zip(values, self._by_field, strict=True):
+        for value, checks in zip(values, self._by_field, strict=True):
             if value is not None:
-                for judge in judges:
-                    if found := judge(request):
-                        return found
+                for check in checks:
+                    if violation := check(request):
+                        return violation
         return None
 
     def schemas(self, kind: type) -> list[Schema]:
@@ -101,16 +101,16 @@ def exactly_one(*names: str, message: str = "", at: str | None = None) -> Rule:
     text = message or f"give exactly one of {', '.join(names[:-1])} and {names[-1]}"
 
     def broken(request: Any) -> Broken | None:
-        found = [
+        given_names = [
             name for name, value in zip(names, values(request), strict=True) if is_given(value)
         ]
-        if len(found) == 1:
+        if len(given_names) == 1:
             return None
-        return at if at is not None else f"/{found[1] if found else names[0]}", text
+        return at if at is not None else f"/{given_names[1] if given_names else names[0]}", text
 
     def schema(kind: type) -> Schema:
-        out = left_out(kind, *names)
-        return {"anyOf": [with_fields({**out, **given(kind, name)}, name) for name in names]}
+        omitted = left_out(kind, *names)
+        return {"anyOf": [with_fields({**omitted, **given(kind, name)}, name) for name in names]}
 
     return Rule(broken, schema)
 
@@ -131,11 +131,11 @@ def any_given(*names: str, message: str = "", at: str = "") -> Rule:
 def not_both(one: str, other: str, message: str = "", at: str = "") -> Rule:
     """Forbids setting both fields. `one` should be the rarer field, and is the default for `at`."""
     values = attrgetter(one, other)
-    refusal = at or f"/{one}", message or f"give {one} or {other}, not both"
+    violation = at or f"/{one}", message or f"give {one} or {other}, not both"
 
     def broken(request: Any) -> Broken | None:
         first, second = values(request)
-        return refusal if is_given(first) and is_given(second) else None
+        return violation if is_given(first) and is_given(second) else None
 
     def schema(kind: type) -> Schema:
         return {"anyOf": [unless(left_out(kind, name)) for name in (one, other)]}
@@ -146,11 +146,11 @@ def not_both(one: str, other: str, message: str = "", at: str = "") -> Rule:
 def needs(name: str, other: str, message: str = "") -> Rule:
     """Allows the field `name` only together with `other`."""
     values = attrgetter(name, other)
-    refusal = f"/{name}", message or f"this field can only be used together with `{other}`"
+    violation = f"/{name}", message or f"this field can only be used together with `{other}`"
 
     def broken(request: Any) -> Broken | None:
-        value, owner = values(request)
-        return refusal if is_given(value) and not is_given(owner) else None
+        value, other_value = values(request)
+        return violation if is_given(value) and not is_given(other_value) else None
 
     def schema(kind: type) -> Schema:
         return {"anyOf": [unless(left_out(kind, name)), with_fields(given(kind, other), other)]}
@@ -162,22 +162,24 @@ def alone(name: str, *allowed: str, message: str, usual: Mapping[str, Any] | Non
     """If `name` is set, forbids all other fields except `allowed`. A field whose value equals the
     one in `usual` counts as omitted."""
 
-    def others(kind: type) -> dict[str, Any]:
+    def other_defaults(kind: type) -> dict[str, Any]:
         defaults = {**_defaults(kind), **(usual or {})}
         return {n: default for n, default in defaults.items() if n not in (name, *allowed)}
 
     def broken(request: Any) -> Broken | None:
         if not is_given(getattr(request, name)):
             return None
-        for other, default in others(type(request)).items():
+        for other, default in other_defaults(type(request)).items():
             if getattr(request, other) not in (default, UNSET):
                 return f"/{other}", message
         return None
 
     def schema(kind: type) -> Schema:
-        silent_ones = {other: _silence(default) for other, default in others(kind).items()}
-        only = {**given(kind, name), **silent_ones}
-        return {"anyOf": [unless(left_out(kind, name)), with_fields(only, name)]}
+        omitted = {
+            other: _omitted_schema(default) for other, default in other_defaults(kind).items()
+        }
+        properties = {**given(kind, name), **omitted}
+        return {"anyOf": [unless(left_out(kind, name)), with_fields(properties, name)]}
 
     return Rule(broken, schema, name)
 
@@ -186,33 +188,36 @@ def fits(name: str, pattern: str, message: str) -> Rule:
     """Requires a field to match `pattern`. The field's type only documents the pattern, because the
     decoder would match it for each of possibly thousands of values in a body."""
     matches = re.compile(pattern).match
-    refusal = f"/{name}", f"this value does not have the required format: {message}"
+    violation = f"/{name}", f"this value does not have the required format: {message}"
 
     def broken(request: Any) -> Broken | None:
         text = getattr(request, name)
-        return None if text is None or matches(text) else refusal
+        return None if text is None or matches(text) else violation
 
     return Rule(broken, silent, name)
 
 
 def within(name: str) -> Rule:
     """Applies the rules of the nested request in the field `name`, or of each item in it."""
-    place = f"/{name.rstrip('_')}"  # For keywords such as `except_`.
+    pointer = f"/{name.rstrip('_')}"  # For keywords such as `except_`.
 
     def broken(request: Any) -> Broken | None:
         value = getattr(request, name)
         if value is None:
             return None
         if not isinstance(value, list):
-            return _under(place, value.RULES.broken(value))
-        found = (_under(f"{place}/{n}", each.RULES.broken(each)) for n, each in enumerate(value))
-        return next(filter(None, found), None)
+            return _with_pointer_prefix(pointer, value.RULES.broken(value))
+        violations = (
+            _with_pointer_prefix(f"{pointer}/{n}", each.RULES.broken(each))
+            for n, each in enumerate(value)
+        )
+        return next(filter(None, violations), None)
 
     return Rule(broken, silent, name)
 
 
-def _under(place: str, found: Broken | None) -> Broken | None:
-    return found and (place + found[0], found[1])
+def _with_pointer_prefix(pointer: str, violation: Broken | None) -> Broken | None:
+    return violation and (pointer + violation[0], violation[1])
 
 
 # -- schemas -------------------------------------------------------------------------------------
@@ -225,10 +230,10 @@ def _defaults(kind: type) -> Mapping[str, Any]:
 
 def left_out(kind: type, *names: str) -> dict[str, Schema]:
     """Returns the schemas that require these fields to have their defaults."""
-    return {name: _silence(_defaults(kind)[name]) for name in names}
+    return {name: _omitted_schema(_defaults(kind)[name]) for name in names}
 
 
-def _silence(default: Any) -> Schema:
+def _omitted_schema(default: Any) -> Schema:
     if default is None:
         return NULL
     return ABSENT if default is UNSET else {"const": default}
@@ -239,11 +244,11 @@ def given(kind: type, name: str) -> dict[str, Schema]:
     field = next(each for each in fields(kind) if each.name == name)
     if field.default is UNSET:
         return {name: {}}
-    return {name: {"const": True} if _is_switch(field.type) else GIVEN}
+    return {name: {"const": True} if _is_boolean(field.type) else GIVEN}
 
 
-def _is_switch(annotation: Any) -> bool:
-    return annotation is bool or any(map(_is_switch, get_args(annotation)))
+def _is_boolean(annotation: Any) -> bool:
+    return annotation is bool or any(map(_is_boolean, get_args(annotation)))
 
 
 def with_fields(properties: dict[str, Schema], *required: str) -> Schema:

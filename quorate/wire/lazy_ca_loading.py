@@ -11,10 +11,10 @@ import ssl
 import threading
 from typing import Any
 
-_incomplete: list[_Late] = []
+_unloaded_contexts: list[_LazyContext] = []
 
 
-class _Late(ssl.SSLContext):
+class _LazyContext(ssl.SSLContext):
     """An SSL context that loads the certificates on first use, and then becomes a plain context."""
 
     def wrap_bio(self, *args: Any, **options: Any) -> ssl.SSLObject:
@@ -27,27 +27,32 @@ class _Late(ssl.SSLContext):
         context: ssl.SSLContext = self
         context.set_default_verify_paths()
         context.__class__ = ssl.SSLContext
-        _incomplete.clear()
+        _unloaded_contexts.clear()
         return context
 
 
 async def read_certificates() -> None:
     """Loads the deferred certificates in a thread, so that connecting does not block the loop."""
-    for context in _incomplete.copy():
+    for context in _unloaded_contexts.copy():
         await asyncio.to_thread(context.complete)
 
 
 def _load_aiohttp() -> None:
-    read, here = ssl.SSLContext.set_default_verify_paths, threading.get_ident()
+    load_certificates, importing_thread = (
+        ssl.SSLContext.set_default_verify_paths,
+        threading.get_ident(),
+    )
 
-    def read_later(context: ssl.SSLContext) -> None:
-        if threading.get_ident() != here:  # Another thread's context must load them now.
-            read(context)
+    def defer_loading(context: ssl.SSLContext) -> None:
+        if (
+            threading.get_ident() != importing_thread
+        ):  # Another thread's context must load them now.
+            load_certificates(context)
         elif context.verify_mode != ssl.CERT_NONE:
-            context.__class__ = _Late
-            _incomplete.append(context)  # type: ignore[arg-type]
+            context.__class__ = _LazyContext
+            _unloaded_contexts.append(context)  # type: ignore[arg-type]
 
-    ssl.SSLContext.set_default_verify_paths = read_later  # type: ignore
+    ssl.SSLContext.set_default_verify_paths = defer_loading  # type: ignore
     try:
         import aiohttp  # noqa: F401
     finally:

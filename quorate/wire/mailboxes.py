@@ -58,7 +58,7 @@ def _start_error(request: Any) -> Broken | None:
     return None
 
 
-def _startable(kind: type) -> Schema:
+def _start_schema(kind: type) -> Schema:
     fields = given(JobRequest, "unique_key") | left_out(JobRequest, "on_conflict", "schedule")
     fields["depends_on"] = {"maxItems": 0}
     return unless({"job": with_fields(fields, "unique_key")})
@@ -75,7 +75,7 @@ class AddressedMessageRequest(MessageRequest):
         needs("unique_key", "task"),
         needs("queue", "task"),
         within("job"),
-        Rule(_start_error, _startable, about="job"),
+        Rule(_start_error, _start_schema, about="job"),
     )
 
     task: Label | None = None

@@ -63,7 +63,7 @@ def misfit(schema: Schema, value: Any) -> Misfit | None:
     """Returns the first validation error of `value`, or None if it is valid."""
     try:
         return next(_Validator(schema).at(schema, value, "", 0), None)
-    except _TooLong:
+    except _BudgetExceeded:
         return Misfit("", "this is too long, or nested too deeply: shorten the answer")
 
 
@@ -84,13 +84,13 @@ def unknown_part(schema: Any) -> str:
                 return f"$ref {argument!s:.60}"
             if name not in CHECKS and name not in SILENT:
                 return f"{name!s:.60}"
-            if not _is_of_its_kind(name, argument):
+            if not _has_valid_type(name, argument):
                 return f"{name} of another type"
-        parts += _inner(part)
+        parts += _subschemas(part)
     return ""
 
 
-def _inner(part: Schema) -> Iterator[Any]:
+def _subschemas(part: Schema) -> Iterator[Any]:
     for name in ("$defs", "properties"):
         yield from part.get(name, {}).values()
     for name in ("anyOf", "oneOf", "allOf", "prefixItems"):
@@ -106,7 +106,7 @@ KINDS: dict[str, tuple[type, ...]] = {
 }
 
 
-def _is_of_its_kind(name: str, argument: Any) -> bool:
+def _has_valid_type(name: str, argument: Any) -> bool:
     if name == "type":
         names = argument if isinstance(argument, list) else [argument]
         return all(isinstance(each, str) and each in TYPES for each in names)
@@ -119,11 +119,11 @@ def _resolved(root: Schema, reference: Any) -> Schema | None:
     """Resolves a `$ref` of the form `#` or `#/$defs/Name`. Returns None for any other."""
     if reference == "#":
         return root
-    beginning, _, name = str(reference).rpartition("/")
+    prefix, _, name = str(reference).rpartition("/")
     if not isinstance(definitions := root.get("$defs"), dict):
         return None
     found = definitions.get(name.replace("~1", "/").replace("~0", "~"))
-    return found if beginning == "#/$defs" and isinstance(found, dict) else None
+    return found if prefix == "#/$defs" and isinstance(found, dict) else None
 
 
 Misfits = Iterator[Misfit]
@@ -137,11 +137,11 @@ class _ValidationContext(NamedTuple):
     depth: int
     schema: Schema
 
-    def below(self, name: str | int) -> str:
+    def child_pointer(self, name: str | int) -> str:
         return f"{self.place}/{str(name).replace('~', '~0').replace('/', '~1')}"
 
 
-class _TooLong(Exception):
+class _BudgetExceeded(Exception):
     pass
 
 
@@ -154,16 +154,16 @@ class _Validator:
         self._choices: dict[int, tuple[set[tuple[type, Any]], list[Any]]] = {}
         self._previews: dict[int, str] = {}
 
-    def charge(self, *things: Any) -> None:
+    def charge(self, *values: Any) -> None:
         """Charges the size of these values to the validation's work budget, which bounds its CPU
-        time. Raises _TooLong when the budget is used up."""
-        for each in things:
+        time. Raises _BudgetExceeded when the budget is used up."""
+        for each in values:
             if isinstance(each, str):
                 self._work += len(each) // CHARACTERS_PER_ITEM
             elif isinstance(each, list | dict):
                 self._work += len(each)
         if self._work > WORK_MAX:
-            raise _TooLong
+            raise _BudgetExceeded
 
     def is_among(self, value: Any, choices: list[Any]) -> bool:
         """Returns whether `value` is in `choices`. Scalars are looked up in a cached set."""
@@ -172,9 +172,9 @@ class _Validator:
                 {(type(each), each) for each in choices if not isinstance(each, list | dict)},
                 [each for each in choices if isinstance(each, list | dict)],
             )
-        plain, compound = self._choices[id(choices)]
+        scalars, compound = self._choices[id(choices)]
         if not isinstance(value, list | dict):
-            return (type(value), value) in plain
+            return (type(value), value) in scalars
         self.charge(compound)
         return value in compound
 
@@ -186,138 +186,148 @@ class _Validator:
             self._previews[id(value)] = f"{text[:SHOWN_CHARACTERS]}..." if is_long else text
         return self._previews[id(value)]
 
-    def at(self, schema: Any, value: Any, place: str, depth: int) -> Misfits:
+    def at(self, schema: Any, value: Any, pointer: str, depth: int) -> Misfits:
         self.steps += 1
         if self.steps > STEPS_MAX or depth > DEPTH_MAX:
-            raise _TooLong
+            raise _BudgetExceeded
         if isinstance(schema, bool):
             if not schema:
-                yield Misfit(place, "no value is allowed here")
+                yield Misfit(pointer, "no value is allowed here")
             return
-        self.charge(place, schema)
-        here = _ValidationContext(value, place, depth + 1, schema)
+        self.charge(pointer, schema)
+        context = _ValidationContext(value, pointer, depth + 1, schema)
         for name, argument in schema.items():
             if (check := CHECKS.get(name)) is not None:
-                yield from check(self, argument, here)
+                yield from check(self, argument, context)
 
 
-def _wanted(validator: _Validator, here: _ValidationContext, called: str) -> Misfit:
-    validator.charge(called)
-    return Misfit(here.place, f"{TAKES}{called}, not {validator.preview(here.value)}")
+def _expectation_error(validator: _Validator, context: _ValidationContext, expected: str) -> Misfit:
+    validator.charge(expected)
+    return Misfit(context.place, f"{TAKES}{expected}, not {validator.preview(context.value)}")
 
 
-def _reference(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
+def _reference(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
     validator.charge(argument)
-    yield from validator.at(_resolved(validator.root, argument), here.value, here.place, here.depth)
+    yield from validator.at(
+        _resolved(validator.root, argument), context.value, context.place, context.depth
+    )
 
 
-def _type(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
+def _type(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
     names = argument if isinstance(argument, list) else [argument]
     validator.charge(names)
     for name in names:
-        is_bool = isinstance(here.value, bool)  # In Python, bool is a subclass of int.
-        if isinstance(here.value, TYPES[name][0]) and is_bool == (name == "boolean"):
+        is_bool = isinstance(context.value, bool)  # In Python, bool is a subclass of int.
+        if isinstance(context.value, TYPES[name][0]) and is_bool == (name == "boolean"):
             return
-    called = " or ".join(TYPES[name][1] for name in names)
-    if "object" in names and (fields := here.schema.get("required")):
-        called += f" with {', '.join(map(str, fields[:CHOICES_SHOWN]))}"
-    yield _wanted(validator, here, called)
+    expected = " or ".join(TYPES[name][1] for name in names)
+    if "object" in names and (fields := context.schema.get("required")):
+        expected += f" with {', '.join(map(str, fields[:CHOICES_SHOWN]))}"
+    yield _expectation_error(validator, context, expected)
 
 
-def _format(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
-    kind, called = FORMATS[argument]
-    if isinstance(here.value, str):
-        validator.charge(here.value)
+def _format(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+    kind, expected = FORMATS[argument]
+    if isinstance(context.value, str):
+        validator.charge(context.value)
         try:
-            msgspec.convert(here.value, kind)
+            msgspec.convert(context.value, kind)
         except msgspec.ValidationError:
-            yield _wanted(validator, here, called)
+            yield _expectation_error(validator, context, expected)
 
 
-def _enum(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
-    if not validator.is_among(here.value, argument):
+def _enum(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+    if not validator.is_among(context.value, argument):
         choices = ", ".join(msgspec.json.encode(each).decode() for each in argument[:CHOICES_SHOWN])
         more = ", ..." if len(argument) > CHOICES_SHOWN else ""
-        yield _wanted(validator, here, f"one of {choices}{more}" if len(argument) > 1 else choices)
+        yield _expectation_error(
+            validator, context, f"one of {choices}{more}" if len(argument) > 1 else choices
+        )
 
 
-def _constant(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
-    if type(argument) is not type(here.value) or argument != here.value:
-        yield _wanted(validator, here, msgspec.json.encode(argument).decode())
+def _constant(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+    if type(argument) is not type(context.value) or argument != context.value:
+        yield _expectation_error(validator, context, msgspec.json.encode(argument).decode())
 
 
-def _any(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
+def _any_of(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
     """Checks `anyOf`. Reports an error inside a nearly matching option, or else lists all
     options."""
-    found: list[Misfit] = []
+    errors: list[Misfit] = []
     for each in argument:
-        first = next(validator.at(each, here.value, here.place, here.depth), None)
-        if first is None:
+        first_error = next(validator.at(each, context.value, context.place, context.depth), None)
+        if first_error is None:
             return
-        found.append(first)
-    inside = next((each for each in found if each.pointer != here.place), None)
-    if inside is not None:
-        yield inside
+        errors.append(first_error)
+    nested_error = next((each for each in errors if each.pointer != context.place), None)
+    if nested_error is not None:
+        yield nested_error
         return
-    texts = (each.text.removeprefix(TAKES).partition(", not ")[0] for each in found)
-    yield _wanted(validator, here, " or ".join(dict.fromkeys(texts)))
+    texts = (each.text.removeprefix(TAKES).partition(", not ")[0] for each in errors)
+    yield _expectation_error(validator, context, " or ".join(dict.fromkeys(texts)))
 
 
-def _all(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
+def _all_of(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
     for each in argument:
-        yield from validator.at(each, here.value, here.place, here.depth)
+        yield from validator.at(each, context.value, context.place, context.depth)
 
 
-def _required(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
+def _required(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
     validator.charge(argument)
-    for name in argument if isinstance(here.value, dict) else ():
+    for name in argument if isinstance(context.value, dict) else ():
         # Earlier releases stored questions that require something other than names.
-        if not isinstance(name, str) or name not in here.value:
-            yield Misfit(here.below(name), "this is missing")
+        if not isinstance(name, str) or name not in context.value:
+            yield Misfit(context.child_pointer(name), "this is missing")
 
 
-def _properties(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
+def _properties(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
     validator.charge(argument)
-    for name, part in argument.items() if isinstance(here.value, dict) else ():
-        if name in here.value:
-            yield from validator.at(part, here.value[name], here.below(name), here.depth)
+    for name, part in argument.items() if isinstance(context.value, dict) else ():
+        if name in context.value:
+            yield from validator.at(
+                part, context.value[name], context.child_pointer(name), context.depth
+            )
 
 
-def _others(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
-    known = here.schema.get("properties", {})
-    validator.charge(known)
-    for name, value in here.value.items() if isinstance(here.value, dict) else ():
-        if name in known:
+def _additional_properties(
+    validator: _Validator, argument: Any, context: _ValidationContext
+) -> Misfits:
+    properties = context.schema.get("properties", {})
+    validator.charge(properties)
+    for name, value in context.value.items() if isinstance(context.value, dict) else ():
+        if name in properties:
             continue
         if argument is False:
-            message = f"there is no such field; the fields are: {', '.join(known) or 'none'}"
+            message = f"there is no such field; the fields are: {', '.join(properties) or 'none'}"
             validator.charge(name, message)
-            yield Misfit(here.below(name), message)
+            yield Misfit(context.child_pointer(name), message)
         else:
-            yield from validator.at(argument, value, here.below(name), here.depth)
+            yield from validator.at(argument, value, context.child_pointer(name), context.depth)
 
 
-def _first_items(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
-    values = here.value if isinstance(here.value, list) else []
+def _prefix_items(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+    values = context.value if isinstance(context.value, list) else []
     for at, (part, value) in enumerate(zip(argument, values, strict=False)):
-        yield from validator.at(part, value, here.below(at), here.depth)
+        yield from validator.at(part, value, context.child_pointer(at), context.depth)
 
 
-def _items(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
-    first = len(here.schema.get("prefixItems", ()))
-    values = here.value if isinstance(here.value, list) else []
+def _items(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+    first = len(context.schema.get("prefixItems", ()))
+    values = context.value if isinstance(context.value, list) else []
     for at, value in enumerate(islice(values, first, None), first):
-        yield from validator.at(argument, value, here.below(at), here.depth)
+        yield from validator.at(argument, value, context.child_pointer(at), context.depth)
 
 
 Check = Callable[[_Validator, Any, _ValidationContext], Misfits]
 
 
-def _bound(kinds: tuple[type, ...], is_kept: Callable[[Any, Any], bool], called: str) -> Check:
-    def check(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
-        is_meant = isinstance(here.value, kinds) and not isinstance(here.value, bool)
-        if is_meant and not is_kept(here.value, argument):
-            yield _wanted(validator, here, called.format(argument))
+def _bound(
+    value_types: tuple[type, ...], holds: Callable[[Any, Any], bool], expected: str
+) -> Check:
+    def check(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+        applies = isinstance(context.value, value_types) and not isinstance(context.value, bool)
+        if applies and not holds(context.value, argument):
+            yield _expectation_error(validator, context, expected.format(argument))
 
     return check
 
@@ -329,13 +339,13 @@ CHECKS: dict[str, Check] = {
     "format": _format,
     "enum": _enum,
     "const": _constant,
-    "anyOf": _any,
-    "oneOf": _any,
-    "allOf": _all,
+    "anyOf": _any_of,
+    "oneOf": _any_of,
+    "allOf": _all_of,
     "required": _required,
     "properties": _properties,
-    "additionalProperties": _others,
-    "prefixItems": _first_items,
+    "additionalProperties": _additional_properties,
+    "prefixItems": _prefix_items,
     "items": _items,
     "minimum": _bound(NUMBER, ge, "a number of at least {}"),
     "maximum": _bound(NUMBER, le, "a number up to {}"),

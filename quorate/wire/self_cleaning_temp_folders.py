@@ -23,12 +23,12 @@ class OwnFolder:
     def __init__(self, start: str, end: str = END, within: Path | None = None) -> None:
         within = Path(tempfile.gettempdir()) if within is None else within
         for old in within.glob(f"{escape(start)}*{escape(end)}"):
-            if (lock := _locked(old)) is not None:
+            if (lock := _try_lock(old)) is not None:
                 shutil.rmtree(old, ignore_errors=True)
                 os.close(lock)
         while True:
             self.path = Path(tempfile.mkdtemp(prefix=start, suffix=end, dir=within))
-            self._lock = _locked(self.path)
+            self._lock = _try_lock(self.path)
             if self.path.exists():  # Another process may have deleted it before the lock.
                 break
             self._unlock()
@@ -50,7 +50,7 @@ class OwnFolder:
         self.close()
 
 
-def _locked(folder: Path) -> int | None:
+def _try_lock(folder: Path) -> int | None:
     """Locks a folder and returns the descriptor. Returns None if the lock is unavailable."""
     try:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)

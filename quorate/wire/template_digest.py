@@ -27,22 +27,26 @@ def content_of(request: TemplateContent) -> bytes:
     """Returns the canonical JSON that is stored, without fields that have their default values."""
     kind = kind_of(request)
     definition = getattr(request, kind)
-    shorter = _without_defaults(definition, REQUESTS[kind])
-    if kind == "workflow" and isinstance(steps := shorter.get("steps"), list):
-        shorter["steps"] = [
+    minimal_definition = _without_defaults(definition, REQUESTS[kind])
+    if kind == "workflow" and isinstance(steps := minimal_definition.get("steps"), list):
+        minimal_definition["steps"] = [
             _without_defaults(step, StepRequest) if isinstance(step, dict) else step
             for step in steps
         ]
-    full_content = TemplateContent(request.description, request.parameters, **{kind: shorter})
+    full_content = TemplateContent(
+        request.description, request.parameters, **{kind: minimal_definition}
+    )
     return msgspec.json.encode(full_content, order="deterministic")
 
 
 def _without_defaults(fields: dict[str, Any], request: type[Struct]) -> dict[str, Any]:
-    usual = _defaults(request)
+    defaults = _defaults(request)
     return {
         name: value
         for name, value in fields.items()
-        if not (name in usual and type(value) is type(usual[name]) and value == usual[name])
+        if not (
+            name in defaults and type(value) is type(defaults[name]) and value == defaults[name]
+        )
     }
 
 
@@ -57,8 +61,10 @@ def _defaults(request: type[Struct]) -> dict[str, Any]:
 
 def digest_of(content: bytes) -> str:
     """Returns the digest of a template's content. 1.0 and 1 give the same digest."""
-    same = msgspec.json.encode(floats_to_ints(msgspec.json.decode(content)), order="deterministic")
-    return hashlib.blake2b(same, digest_size=16).hexdigest()
+    canonical = msgspec.json.encode(
+        floats_to_ints(msgspec.json.decode(content)), order="deterministic"
+    )
+    return hashlib.blake2b(canonical, digest_size=16).hexdigest()
 
 
 def floats_to_ints(tree: Any) -> Any:

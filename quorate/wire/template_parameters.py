@@ -84,17 +84,17 @@ class Parameter(Request):
         if not isinstance(value, _TYPES[self.type]) or (
             isinstance(value, bool) and self.type in ("integer", "number")
         ):
-            return f"this must be {_called(self.type)}"
+            return f"this must be {_describe_type(self.type)}"
         if self.type in ("date", "time") and not _is_date_or_time(str(value), self.type):
-            return f"this must be {_called(self.type)}"
+            return f"this must be {_describe_type(self.type)}"
         if self.choices is not None and value not in self.choices:
-            return f"{NO_CHOICE} {', '.join(map(_short, self.choices[:20]))}"
+            return f"{NO_CHOICE} {', '.join(map(_truncated, self.choices[:20]))}"
         if isinstance(value, int | float) and not isinstance(value, bool):
-            return _bounds(value, self.minimum, self.maximum, "this must be {}")
+            return _bounds_error(value, self.minimum, self.maximum, "this must be {}")
         if isinstance(value, str | list):
-            what = "characters" if isinstance(value, str) else "items"
-            message_format = f"this must have {{}} {what}"
-            return _bounds(len(value), self.min_length, self.max_length, message_format)
+            unit = "characters" if isinstance(value, str) else "items"
+            message_format = f"this must have {{}} {unit}"
+            return _bounds_error(len(value), self.min_length, self.max_length, message_format)
         return ""
 
     def sample(self) -> Any:
@@ -106,12 +106,12 @@ class Parameter(Request):
             return self.choices[0]
         value = _EXAMPLES[self.type]
         if self.type in ("integer", "number"):
-            least = self.minimum if self.minimum is not None else value
-            return int(least) if self.type == "integer" else least
+            lowest = self.minimum if self.minimum is not None else value
+            return int(lowest) if self.type == "integer" else lowest
         return value * max(self.min_length or 1, 1) if self.type == "string" else value
 
 
-def _called(kind: str) -> str:
+def _describe_type(kind: str) -> str:
     descriptions = {"date": "a date like 2030-01-31", "time": "a time like 2030-01-31T10:00:00Z"}
     return descriptions.get(kind) or f"{'an' if kind[0] in 'aio' else 'a'} {kind}"
 
@@ -125,15 +125,17 @@ def _is_date_or_time(text: str, kind: str) -> bool:
         return False
 
 
-def _bounds(value: float, least: float | None, most: float | None, message_format: str) -> str:
-    if least is not None and value < least:
-        return message_format.format(f"at least {least:g}")
-    if most is not None and value > most:
-        return message_format.format(f"at most {most:g}")
+def _bounds_error(
+    value: float, minimum: float | None, maximum: float | None, message_format: str
+) -> str:
+    if minimum is not None and value < minimum:
+        return message_format.format(f"at least {minimum:g}")
+    if maximum is not None and value > maximum:
+        return message_format.format(f"at most {maximum:g}")
     return ""
 
 
-def _short(value: Any) -> str:
+def _truncated(value: Any) -> str:
     text = str(value)
     return text if len(text) <= 50 else f"{text[:50]}..."
 
@@ -148,13 +150,13 @@ def values_of(parameters: Mapping[str, Parameter], given: Mapping[str, Any]) -> 
             known = ", ".join(parameters) or "none"
             raise Unfit(
                 name,
-                f"there is no parameter {_short(name)}; the template's parameters are: {known}",
+                f"there is no parameter {_truncated(name)}; the template's parameters are: {known}",
             )
     values = {}
     for name, parameter in parameters.items():
         value = given.get(name, parameter.default)
         if value is UNSET:
-            raise Unfit(name, f"this parameter is required: give {_called(parameter.type)}")
+            raise Unfit(name, f"this parameter is required: give {_describe_type(parameter.type)}")
         is_left_out = value is None and parameter.default is None
         if not is_left_out and (reason := parameter.refusal(value)):
             raise Unfit(name, reason)
@@ -202,8 +204,8 @@ def in_text(tree: Any) -> tuple[str | int, ...] | None:
     if isinstance(tree, str):
         return () if _IN_TEXT.search(tree) else None
     for step, inner in _children(tree):
-        if (below := in_text(inner)) is not None:
-            return (step, *below)
+        if (subpath := in_text(inner)) is not None:
+            return (step, *subpath)
     return None
 
 
@@ -240,18 +242,18 @@ def filled(tree: Any, values: Mapping[str, Any]) -> Any:
 def read_at(placed: Iterable[Place], made: Any) -> dict[str, Any]:
     """Recovers the parameter values from `made`, a filled-in template, by reading it at the paths
     of the placeholders. This is the inverse of `filled`."""
-    found = {}
+    values = {}
     for name, path in placed:
         value = made
         for step in path:
-            is_there = (
+            exists = (
                 step in value
                 if isinstance(value, dict)
                 else isinstance(value, list) and isinstance(step, int) and step < len(value)
             )
-            if not is_there:
+            if not exists:
                 break
             value = value[step]
         else:
-            found[name] = value
-    return found
+            values[name] = value
+    return values

@@ -71,7 +71,7 @@ def is_far_too_large(request: Any) -> bool:
     return len(json.encode((request.parameters, definition))) > 4 * CONTENT_BYTES_MAX
 
 
-def _is_sound(request: Any) -> Broken | None:
+def _first_violation(request: Any) -> Broken | None:
     if is_far_too_large(request):
         return None  # The node refuses it with 413.
     kind = kind_of(request)
@@ -87,12 +87,14 @@ def _is_sound(request: Any) -> Broken | None:
         if not isinstance(name, str) or name not in request.parameters:
             at = "".join(f"/{step}" for step in (kind, *path))
             return at, f"there is no parameter {name!s:.100}: add it to `parameters`"
-    if (place := in_text(getattr(request, kind))) is not None:
+    if (path_in_text := in_text(getattr(request, kind))) is not None:
         message = (
             "a parameter must be a whole JSON value, and cannot be part of a string: pass "
             "the whole string as the parameter"
         )
-        return "".join(f"/{step}" for step in (kind, *place)), f"{message}, or write {LITERALLY}"
+        return "".join(
+            f"/{step}" for step in (kind, *path_in_text)
+        ), f"{message}, or write {LITERALLY}"
     return None
 
 
@@ -103,7 +105,7 @@ def kind_of(request: Any) -> str:
 class TemplateContent(Request):
     """The content of a template version, with exactly one of `job`, `schedule` and `workflow`."""
 
-    RULES: ClassVar[Rules] = Rules(exactly_one(*KINDS), Rule(_is_sound, silent))
+    RULES: ClassVar[Rules] = Rules(exactly_one(*KINDS), Rule(_first_violation, silent))
     HAS_SLOW_RULES: ClassVar[bool] = True  # They visit every value of the definition.
 
     description: Annotated[str, Meta(max_length=2_000)] = ""
@@ -268,13 +270,13 @@ class TemplateHistory(Answer):
 def version_before(history: TemplateHistory) -> int:
     """Returns the version to roll back to, or 0 if there is none. After a rollback from 3 to 2,
     that is 1 and not 3."""
-    kept = {each.version for each in history.versions}
-    way: list[int] = []
+    stored_versions = {each.version for each in history.versions}
+    version_stack: list[int] = []
     for each in reversed(history.activations):
-        if each.version in way:
-            del way[way.index(each.version) :]
-        way.append(each.version)
-    return next((number for number in reversed(way[:-1]) if number in kept), 0)
+        if each.version in version_stack:
+            del version_stack[version_stack.index(each.version) :]
+        version_stack.append(each.version)
+    return next((number for number in reversed(version_stack[:-1]) if number in stored_versions), 0)
 
 
 class TemplateDiff(Answer):

@@ -26,7 +26,7 @@ PAYLOAD_IS_EVENT = (
 )
 
 
-def _has_another_payload(request: Any) -> Broken | None:
+def _payload_violation(request: Any) -> Broken | None:
     if request.name is UNSET:
         return "/name", "this field is required"
     if request.command is not None:
@@ -34,9 +34,9 @@ def _has_another_payload(request: Any) -> Broken | None:
     return None if request.payload is UNSET else ("/payload", PAYLOAD_IS_EVENT)
 
 
-def _has_no_key(request: Any) -> Broken | None:
-    has_more = request.delay_max_seconds is not None or request.on_conflict != "in_order"
-    if request.key is None and has_more:
+def _missing_key_violation(request: Any) -> Broken | None:
+    has_key_options = request.delay_max_seconds is not None or request.on_conflict != "in_order"
+    if request.key is None and has_key_options:
         return "/key", (
             "delay_max_seconds and on_conflict need a key: give the JSON pointer of the key in "
             "the body, such as /customer"
@@ -50,10 +50,13 @@ class StartedRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_only
 
     RULES = Rules(
         Rule(
-            _has_another_payload,
+            _payload_violation,
             lambda _: with_fields({"command": NULL, "payload": ABSENT}, "name"),
         ),
-        Rule(_has_no_key, lambda _: {"anyOf": [KEYLESS, with_fields({"key": GIVEN}, "key")]}),
+        Rule(
+            _missing_key_violation,
+            lambda _: {"anyOf": [KEYLESS, with_fields({"key": GIVEN}, "key")]},
+        ),
     )
 
     on_success: CallbackRequest | None = None

@@ -131,7 +131,7 @@ class UndoRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
     priority: OwnPriority = None  # type: ignore[assignment]
 
 
-def _waits_as_a_job(step: Any) -> Broken | None:
+def _wait_step_violation(step: Any) -> Broken | None:
     if step.wait_for is None or (step.priority is None and not step.keys):
         return None
     return "", "a step with `wait_for` runs nothing: it has no priority and no keys"
@@ -150,7 +150,7 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
     ...}` with their outcomes."""
 
     RULES = Rules(
-        Rule(_waits_as_a_job, lambda kind: NO_JOB),
+        Rule(_wait_step_violation, lambda kind: NO_JOB),
         alone(
             "wait_for", "id", "after", "join", "queue", "priority", "keys",
             message="a step with `wait_for` runs nothing: leave this out", usual=BUILT_IN_OPTIONS,

@@ -195,11 +195,15 @@ class Worker:
             )
         if limits is not None and min(astuple(limits)) < 0:
             raise ValueError("the resource limits of jobs must be 0 (none) or more")
-        bound = built_in_queues or {}
+        queues_by_built_in = built_in_queues or {}
         self.containers, self.engines = containers or ContainerRules(), engines or Engines()
         without = excluded_builtins(without, self.containers, self.engines)
-        require_valid_built_in_queues(bound, without, app)
-        self.limits, self.sandbox, self.without = limits or JobLimits(), sandbox, {*without, *bound}
+        require_valid_built_in_queues(queues_by_built_in, without, app)
+        self.limits, self.sandbox, self.without = (
+            limits or JobLimits(),
+            sandbox,
+            {*without, *queues_by_built_in},
+        )
         self._http_to = AddressRules.parse(http_to)
         self.app = app
         self.nodes = node_list(app.nodes if nodes is None and app is not None else nodes)
@@ -221,10 +225,10 @@ class Worker:
         self.recycling = RecycleLimits(process_jobs_max, process_memory_max)
         self.queues = list(queues) if queues else queues_of(app)
         self.name = name or f"{socket.gethostname()}-{os.getpid()}"
-        priced = worker_labels.price_labels(
-            price, regular_price, preemptible, off_peak, 1 + len(bound), protocol
+        price_labels = worker_labels.price_labels(
+            price, regular_price, preemptible, off_peak, 1 + len(queues_by_built_in), protocol
         )
-        labels = {**worker_labels.release_labels(release), **(labels or {}), **priced}
+        labels = {**worker_labels.release_labels(release), **(labels or {}), **price_labels}
         self.labels = {**labels, **worker_labels.resource_labels(resources or {})}
         self.protocol = protocol
         self.grace_seconds = to_seconds(grace)
@@ -235,19 +239,21 @@ class Worker:
         self.has_left = False  # Shutdown is complete, and no result was lost.
         self.on_hurry: Callable[[], None] = _nothing  # called when the shutdown deadline is set
         self._stop = asyncio.Event()
-        self._hurry = asyncio.Event()  # The grace period has begun.
+        self._grace_started = asyncio.Event()  # The grace period has begun.
         self._abort = asyncio.Event()
         self._runner: Runner | None = None
         self._declarer: Declarer | None = None
         self._parts: LinkParts | None = None
         self._task: asyncio.Task[None] | None = None
-        self._leave_by = 0.0  # the shutdown deadline in loop time, or 0
+        self._shutdown_deadline = 0.0  # the shutdown deadline in loop time, or 0
         # Only this worker advertises the resources, so that they are not counted twice.
-        self.beside = [self._companion_for(task, queues, labels) for task, queues in bound.items()]
+        self.beside = [
+            self._companion_for(task, queues, labels) for task, queues in queues_by_built_in.items()
+        ]
 
     def _companion_for(self, task: str, queues: Sequence[str], labels: Mapping[str, str]) -> Worker:
         """Returns a companion worker with the same settings that runs only this built-in task."""
-        other = Worker(
+        companion = Worker(
             nodes=self.nodes,
             slots=self.slots,
             limits=self.limits,
@@ -261,10 +267,10 @@ class Worker:
             protocol=self.protocol,
             grace=self.grace_seconds,
         )
-        other._credentials, other._http_to = self._credentials, self._http_to
-        other._large_outputs, other._sandbox = self._large_outputs, self._sandbox
-        other._reports_usage = False  # This worker already reports the process that both share.
-        return other
+        companion._credentials, companion._http_to = self._credentials, self._http_to
+        companion._large_outputs, companion._sandbox = self._large_outputs, self._sandbox
+        companion._reports_usage = False  # This worker already reports the process that both share.
+        return companion
 
     @property
     def worker_id(self) -> str | None:
@@ -288,16 +294,16 @@ class Worker:
 
     def stop(self) -> None:
         """Starts a graceful shutdown. `run` returns when it is complete. The call is idempotent."""
-        self._hurry.set()
+        self._grace_started.set()
         self._stop.set()
-        for other in self.beside:
-            other.stop()
+        for companion in self.beside:
+            companion.stop()
 
     def abort(self) -> None:
         """Stops the worker at once. Running commands are killed, and no job is handed back."""
         self._abort.set()
-        for other in self.beside:
-            other.abort()
+        for companion in self.beside:
+            companion.abort()
 
     async def run(self, *, handle_signals: bool = False) -> None:
         """Runs jobs until `stop` is called, a signal arrives, or the cluster drains the worker.
@@ -314,12 +320,12 @@ class Worker:
             await self._serve(handle_signals)
 
     async def _serve(self, handle_signals: bool) -> None:
-        await self._begin()
+        await self._start_up()
         watchdog = self.make_watchdog()
         tools = self._tools(watchdog)
         tasks = self.app.tasks.values() if self.app is not None else ()
-        plain: Kind = "process" if self.processes else "thread"
-        executors = self.make_executors(tasks, tools, plain=plain, without=self.without)
+        plain_kind: Kind = "process" if self.processes else "thread"
+        executors = self.make_executors(tasks, tools, plain=plain_kind, without=self.without)
         outbox = ReportQueue(has_price=tools.measures)
         runner = self._runner = self.make_runner(executors, outbox, self.slots)
         tools.release_slots, tools.slotless = runner.release_slots, outbox.measures.put_slotless
@@ -341,7 +347,7 @@ class Worker:
             UsageMeter() if self._reports_usage else None,
         )
         link = LINKS[self.protocol](self._parts)
-        undo_signals = listen(self._on_signal, self.abort) if handle_signals else _nothing
+        remove_signal_handlers = listen(self._on_signal, self.abort) if handle_signals else _nothing
         if handle_signals:
             runner.guard_loop(watchdog.hand_over)
         watchdog.start()
@@ -352,33 +358,33 @@ class Worker:
             self._warn_of_other_cells(),
             end_leftovers(executors.values(), self.nodes, self._credentials),
         )
-        parts: list[asyncio.Future[Any]] = [loop.create_task(each) for each in background]
+        pending_tasks: list[asyncio.Future[Any]] = [loop.create_task(each) for each in background]
         link_task = loop.create_task(link.run())
-        leave_task = loop.create_task(self._shut_down_on_stop(link, runner, outbox, tools))
+        shutdown_task = loop.create_task(self._shut_down_on_stop(link, runner, outbox, tools))
         abort_task = loop.create_task(self._abort.wait())
-        parts += [link_task, leave_task, abort_task, outputs.sweeping()]
+        pending_tasks += [link_task, shutdown_task, abort_task, outputs.sweeping()]
         try:
             done, _ = await asyncio.wait(
-                {link_task, leave_task, abort_task}, return_when=asyncio.FIRST_COMPLETED
+                {link_task, shutdown_task, abort_task}, return_when=asyncio.FIRST_COMPLETED
             )
             if abort_task in done:
                 raise WorkerAborted("the worker was aborted; its running jobs were not handed back")
             if link_task in done and not self._stop.is_set():
                 link_task.result()
-            await leave_task
+            await shutdown_task
         finally:
-            has_left = not abort_task.done()
-            kill_groups(tools.busy_groups() if has_left else tools.process_groups)
-            for part in parts:
+            is_graceful = not abort_task.done()
+            kill_groups(tools.busy_groups() if is_graceful else tools.process_groups)
+            for part in pending_tasks:
                 part.cancel()
             # After a graceful shutdown they have had their time.
-            parts += [task for task in runner.abort() if not self.has_left]
-            await asyncio.wait(parts, timeout=1.0)
+            pending_tasks += [task for task in runner.abort() if not self.has_left]
+            await asyncio.wait(pending_tasks, timeout=1.0)
             await tools.close()
             await asyncio.gather(secrets.close(), costs.close(), steps.close())
             await watchdog.close()
-            undo_signals()
-            if has_left and self.app is not None:
+            remove_signal_handlers()
+            if is_graceful and self.app is not None:
                 self.app.hooks.stop_process()
                 await self.app.hooks.stop_worker()
 
@@ -395,7 +401,7 @@ class Worker:
             tools.run_in_thread = watchdog.calls.run
         return tools
 
-    async def _begin(self) -> None:
+    async def _start_up(self) -> None:
         """Checks the configuration and runs the start hooks. Raises HookFailed, or QuorateError if
         the store for large outputs or an engine cannot be used."""
         await require_store(self._large_outputs)
@@ -487,8 +493,8 @@ class Worker:
     def _on_drain(self) -> None:
         """Handles a drain by the cluster: lets jobs finish without a time limit, and then exits."""
         self._stop.set()
-        for other in self.beside:
-            other._on_drain()
+        for companion in self.beside:
+            companion._on_drain()
 
     def _on_signal(self) -> None:
         self.restarts = self.needs_restart = False  # A signal asks for an exit, not a restart.
@@ -516,10 +522,10 @@ class Worker:
                 "because tasks have used up its file descriptors and left them open"
             )
 
-    def _stop_to_restart(self, why: str) -> None:
+    def _stop_to_restart(self, reason: str) -> None:
         if not self._stop.is_set():
             self.needs_restart = True
-            logger.error("the worker is shutting down to restart, %s", why)
+            logger.error("the worker is shutting down to restart, %s", reason)
             self.stop()
 
     async def _shut_down_on_stop(
@@ -530,7 +536,7 @@ class Worker:
         tools.notify_shutdown()
         link.stop_taking()
         logger.info("the worker is shutting down, with %d jobs still running", len(runner.running))
-        if not await self._finish(runner):
+        if not await self._wait_for_running_jobs(runner):
             logger.info("handing back %d unfinished jobs to the cluster", len(runner.running))
             runner.release_all()
             await within(runner.wait_idle(), HAND_BACK_SECONDS)
@@ -547,23 +553,26 @@ class Worker:
     def left_seconds(self) -> float:
         """Returns the seconds that remain until the shutdown deadline, by which the process must
         exit."""
-        if not self._leave_by:
+        if not self._shutdown_deadline:
             return SHUTDOWN_SECONDS
-        return max(self._leave_by - asyncio.get_running_loop().time(), LAST_SECONDS)
+        return max(self._shutdown_deadline - asyncio.get_running_loop().time(), LAST_SECONDS)
 
-    async def _finish(self, runner: Runner) -> bool:
+    async def _wait_for_running_jobs(self, runner: Runner) -> bool:
         """Waits for the running jobs, and returns whether they ended in time. Only `stop` or a
         signal starts the grace period, and a drain does not."""
         loop = asyncio.get_running_loop()
-        idle, hurry = loop.create_task(runner.wait_idle()), loop.create_task(self._hurry.wait())
+        idle, grace_started = (
+            loop.create_task(runner.wait_idle()),
+            loop.create_task(self._grace_started.wait()),
+        )
         try:
-            await asyncio.wait((idle, hurry), return_when=asyncio.FIRST_COMPLETED)
-            self._leave_by = loop.time() + self.grace_seconds + SHUTDOWN_SECONDS
+            await asyncio.wait((idle, grace_started), return_when=asyncio.FIRST_COMPLETED)
+            self._shutdown_deadline = loop.time() + self.grace_seconds + SHUTDOWN_SECONDS
             self.on_hurry()
             return await within(asyncio.shield(idle), self.grace_seconds)
         finally:
             idle.cancel()
-            hurry.cancel()
+            grace_started.cancel()
 
 
 def _nothing() -> None:

@@ -74,8 +74,8 @@ class OutcomeReporter:
 
     def hand_back(self, run: RunningAttempt, error: BaseException | None = None) -> None:
         """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
-        is_begun = run.started and not isinstance(error, NeverStarted)
-        if not is_begun or "shutdown" in run.definition.executor.repeats:
+        has_started = run.started and not isinstance(error, NeverStarted)
+        if not has_started or "shutdown" in run.definition.executor.repeats:
             self._reports.released(run.key)
             return
         message = (
@@ -112,12 +112,12 @@ class OutcomeReporter:
 
     def _postpone(self, run: RunningAttempt, error: BaseException) -> None:
         message, after_ms = text_of(error), retry_after_ms(error)
-        shown = self._reports.mask(message)
+        masked_message = self._reports.mask(message)
         logger.info(
             "job %d (%s) is postponed, and runs again later without using a retry: %s",
             run.key[0],
             run.definition.name,
-            shown,
+            masked_message,
         )
         self._reports.add_failure(
             run.key, "retry_later", message, True, run.log_text(), after_ms, postpones=True
@@ -161,8 +161,8 @@ class OutcomeReporter:
             is_final = isinstance(error, (NonRetryable, *executor.non_retryable)) or (
                 run.stop_reason == TIMEOUT and "timeout" not in executor.repeats
             )
-            is_last = is_final or run.failures >= run.definition.max_retries
-            outcome = "failed" if is_last else "retried"
+            is_last_attempt = is_final or run.failures >= run.definition.max_retries
+            outcome = "failed" if is_last_attempt else "retried"
             if error is not None and is_postponed(error):
                 outcome = "postponed"
             elif isinstance(error, BeginAgain):

@@ -22,22 +22,24 @@ class OutageLog:
 
     def __init__(self) -> None:
         self._reasons: set[str] = set()
-        self._since = 0.0
-        self._again_at = 0.0
-        self._pause_seconds = AGAIN_FIRST_SECONDS
+        self._outage_started_at = 0.0
+        self._next_warning_at = 0.0
+        self._warning_interval_seconds = AGAIN_FIRST_SECONDS
 
     def record_failure(self, reason: str) -> None:
         """Records a failed connection attempt."""
         now, reason = time.monotonic(), masked(reason)
         if not self._reasons:
-            self._since, self._pause_seconds = now, AGAIN_FIRST_SECONDS
-            self._again_at = now + AGAIN_FIRST_SECONDS
-        if now >= self._again_at:
-            self._pause_seconds = min(2 * self._pause_seconds, AGAIN_MAX_SECONDS)
-            self._again_at = now + self._pause_seconds
+            self._outage_started_at, self._warning_interval_seconds = now, AGAIN_FIRST_SECONDS
+            self._next_warning_at = now + AGAIN_FIRST_SECONDS
+        if now >= self._next_warning_at:
+            self._warning_interval_seconds = min(
+                2 * self._warning_interval_seconds, AGAIN_MAX_SECONDS
+            )
+            self._next_warning_at = now + self._warning_interval_seconds
             logger.warning(
                 "the worker has failed to connect for %.0f s, still trying: %s",
-                now - self._since,
+                now - self._outage_started_at,
                 reason,
             )
         elif reason not in self._reasons and len(self._reasons) < REASONS_MAX:

@@ -61,19 +61,19 @@ class StepOutbox:
         self.hold = JobLease()
         self._wake = wake
         self._ready: dict[StepStore, None] = {}  # stores with unsent moves
-        self._new: list[Beginning] = []
+        self._unsent_begins: list[Beginning] = []
         self._unacked: dict[int, list[PendingMove]] = {}
-        self._begun: dict[int, list[Beginning]] = {}
+        self._unacked_begins: dict[int, list[Beginning]] = {}
 
     @property
     def has_unsent(self) -> bool:
         """Whether there is anything to send."""
-        return bool(self._ready or self._new)
+        return bool(self._ready or self._unsent_begins)
 
     @property
     def has_unacknowledged(self) -> bool:
         """Whether any frame is unacknowledged."""
-        return bool(self._unacked or self._begun)
+        return bool(self._unacked or self._unacked_begins)
 
     async def begin(self, key: Key) -> StepsAnswer | None:
         """Announces a durable function that has no saved steps to the leader, and returns its empty
@@ -81,7 +81,7 @@ class StepOutbox:
         if not self.is_supported:
             return None
         answer: asyncio.Future[StepsAnswer | None] = asyncio.get_running_loop().create_future()
-        self._new.append((key, answer))
+        self._unsent_begins.append((key, answer))
         self._wake.set()
         return await answer
 
@@ -95,11 +95,14 @@ class StepOutbox:
     def frames(self, next_number: Callable[[], int]) -> Iterator[bytes]:
         """Yields the queued announcements and completed steps as frames, and passes other moves to
         HTTP. `next_number` supplies each frame's sequence number."""
-        while self._new:
-            new, self._new = self._new[:STEPS_AT_ONCE], self._new[STEPS_AT_ONCE:]
+        while self._unsent_begins:
+            announcements, self._unsent_begins = (
+                self._unsent_begins[:STEPS_AT_ONCE],
+                self._unsent_begins[STEPS_AT_ONCE:],
+            )
             seq = next_number()
-            self._begun[seq] = new
-            yield encode(("begin", seq, [key for key, _ in new]))
+            self._unacked_begins[seq] = announcements
+            yield encode(("begin", seq, [key for key, _ in announcements]))
         ready, self._ready = self._ready, {}
         pending_moves, items, size = list[PendingMove](), list[Item](), 0
         for store in ready:
@@ -135,38 +138,43 @@ class StepOutbox:
     def take(self, frame: Saved | Begun) -> None:
         """Handles a response from the node."""
         if isinstance(frame, Saved):
-            self._saved(frame)
+            self._on_saved(frame)
             return
-        begun = self._begun.pop(frame.seq, [])
-        for (_, answer), at_ms, holds in zip(begun, frame.created_ms, frame.holds, strict=False):
+        announcements = self._unacked_begins.pop(frame.seq, [])
+        for (_, answer), created_ms, holds in zip(
+            announcements, frame.created_ms, frame.holds, strict=False
+        ):
             if not answer.done():
-                answer.set_result(_empty_journal(at_ms, holds) if at_ms else None)
+                answer.set_result(_empty_journal(created_ms, holds) if created_ms else None)
 
-    def _saved(self, frame: Saved) -> None:
+    def _on_saved(self, frame: Saved) -> None:
         """Resolves the saved steps. Those that got no number are resent by HTTP."""
-        pending_moves, left = self._unacked.pop(frame.seq, ()), []
+        pending_moves, unsaved = self._unacked.pop(frame.seq, ()), []
         if 0 in frame.numbers:
-            left = [
+            unsaved = [
                 each
                 for each, number in zip(pending_moves, frame.numbers, strict=False)
                 if not number
             ]
-        asked, free = {pending.store for pending in left}, self.link.free
+        resending_stores, free = {pending.store for pending in unsaved}, self.link.free
         for pending, number in zip(pending_moves, frame.numbers, strict=False):
             if number and not pending.answer.done():
                 pending.answer.set_result(MoveAnswer(number=number))
-            if pending.store not in asked:
+            if pending.store not in resending_stores:
                 free(pending.store)
-        if left:
-            self.link.resend_over_http(left)
+        if unsaved:
+            self.link.resend_over_http(unsaved)
 
     def close(self) -> None:
         """Resends everything unacknowledged by HTTP, because the link is lost."""
         self.is_supported = False
         self.hold.lost()
-        begun, self._begun = [*self._begun.values(), self._new], {}
-        self._new = []
-        for _, answer in chain.from_iterable(begun):
+        announcements, self._unacked_begins = (
+            [*self._unacked_begins.values(), self._unsent_begins],
+            {},
+        )
+        self._unsent_begins = []
+        for _, answer in chain.from_iterable(announcements):
             if not answer.done():
                 answer.set_result(None)
         unacked, self._unacked = self._unacked, {}
@@ -193,21 +201,25 @@ class JobLease:
     silence of one TTL. All times are on the event loop's clock."""
 
     def __init__(self) -> None:
-        self._doubt_seconds = math.inf  # Half the TTL. A longer silence puts the lease in doubt.
+        self._max_silence_seconds = (
+            math.inf
+        )  # Half the TTL. A longer silence puts the lease in doubt.
         self._last_frame_at = 0.0
         self._lapsed_at = -math.inf  # the end of the last silence that was too long
 
     def note_frame(self, at: float) -> None:
         """Records that a frame arrived from the node at the time `at`. After a long silence the
         frame may be old, so the lease counts as lapsed."""
-        if at - self._last_frame_at > self._doubt_seconds:
+        if at - self._last_frame_at > self._max_silence_seconds:
             self._lapsed_at = at
         self._last_frame_at = at
 
     def confirmed(self, asked_at: float, ttl_seconds: float) -> None:
         """Renews the lease from `asked_at`, the time of a request to which the cluster has
         responded with the jobs that this worker has lost."""
-        self._doubt_seconds = ttl_seconds / 2  # Heartbeats in both directions are more frequent.
+        self._max_silence_seconds = (
+            ttl_seconds / 2
+        )  # Heartbeats in both directions are more frequent.
         self._last_frame_at, self._lapsed_at = asked_at, -math.inf
 
     def lost(self) -> None:
@@ -217,9 +229,9 @@ class JobLease:
     def since(self) -> float:
         """Returns the time at which to assume that the worker owned a job that arrives now. It lies
         half a TTL in the past, because the assignment may have been delayed."""
-        return get_running_loop().time() - self._doubt_seconds
+        return get_running_loop().time() - self._max_silence_seconds
 
     def is_certainly_held(self, held_at: float) -> bool:
         """Returns whether a job that was owned at `held_at` is certainly still owned."""
-        since = get_running_loop().time() - self._doubt_seconds
+        since = get_running_loop().time() - self._max_silence_seconds
         return held_at >= self._lapsed_at and self._last_frame_at >= since

@@ -70,7 +70,7 @@ class JobTasks(JobPort):
     def _run_in_own_task(self, run: RunningAttempt) -> None:
         work = self._run_attempt(run)
         if self._loop.get_task_factory() is not None:
-            work = _deferred(work)
+            work = _start_after_yield(work)
         run.task = self._loop.create_task(work, context=self._variables.copy())
 
     def _create_shared_task(self) -> asyncio.Task[None]:
@@ -78,7 +78,7 @@ class JobTasks(JobPort):
         work = self._run_queued(variables)
         if self._loop.get_task_factory() is None:
             return SharedTask(work, loop=self._loop, context=variables)
-        return self._loop.create_task(_deferred(work), context=variables)
+        return self._loop.create_task(_start_after_yield(work), context=variables)
 
     async def _run_queued(self, variables: Variables) -> None:
         """Runs queued attempts one after another in this asyncio task, which is cheaper than one
@@ -118,7 +118,7 @@ class JobTasks(JobPort):
             except Exception:  # The job has set values that cannot be compared.
                 return
 
-    def _is_collected(self, error: BaseException, task: asyncio.Task[None] | None) -> bool:
+    def _is_garbage_collected(self, error: BaseException, task: asyncio.Task[None] | None) -> bool:
         """Returns whether the error is the garbage collector closing the coroutine after its loop
         has ended."""
         return isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not task
@@ -131,7 +131,7 @@ class JobTasks(JobPort):
         if get_context is None:
             CURRENT.set(get_context := run.context)
         run.started = True
-        definition, begun_at = run.definition, self._loop.time() if WATCHERS else 0.0
+        definition, started_at = run.definition, self._loop.time() if WATCHERS else 0.0
         output: bytes | None = None
         error: BaseException | None = None
         # Call the function, and encode what it returns.
@@ -146,9 +146,9 @@ class JobTasks(JobPort):
                 run.created_context.unawaited.check()
             output = None if value is None else payloads.encode_result(value)
             if output is not None and len(output) > SMALL_OUTPUT_BYTES:
-                output = await self._store_or_bound(run.key, output)
+                output = await self._store_or_check_size(run.key, output)
         except BaseException as caught:  # sys.exit() in a task must not end the worker
-            if self._is_collected(caught, run.task):
+            if self._is_garbage_collected(caught, run.task):
                 raise
             error = caught
         if forked_child_exit.is_child:
@@ -164,15 +164,15 @@ class JobTasks(JobPort):
             self._reports.add_success(run.key, output, log, frees_slot=self.accepting)
         else:
             self._end_with_error(run, output, error)
-        if begun_at:
-            self._outcomes.notify_watchers(run, error, self._loop.time() - begun_at)
+        if started_at:
+            self._outcomes.notify_watchers(run, error, self._loop.time() - started_at)
         del self._running[run.key]
         run.task = None  # breaks a reference cycle
         self.finished_count += 1
         if self._changed is not None:
             self._changed.set()
 
-    async def _store_or_bound(self, key: Key, output: bytes) -> bytes:
+    async def _store_or_check_size(self, key: Key, output: bytes) -> bytes:
         if self.store_large_output is None:
             return bounded(output)
         return await self.store_large_output(key, output)
@@ -204,7 +204,7 @@ class JobTasks(JobPort):
         )
 
 
-async def _deferred(work: Coroutine[Any, Any, None]) -> None:
+async def _start_after_yield(work: Coroutine[Any, Any, None]) -> None:
     """Delays `work`, because `asyncio.eager_task_factory` starts it before returning the task."""
     with closing(work):
         await asyncio.sleep(0)

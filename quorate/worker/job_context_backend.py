@@ -33,7 +33,7 @@ class JobPort:
     `release_slots` when waiting jobs free or reclaim slots."""
 
     _executors: Mapping[str, Executor]
-    _renewal_tasks: set[asyncio.Task[None]]
+    _restart_tasks: set[asyncio.Task[None]]
     steps: StepLink | None = None
 
     def __init__(self, reports: ReportQueue, release_slots: Callable[[int], None]) -> None:
@@ -45,7 +45,7 @@ class JobPort:
         self.event_loop = self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
         self._release_slots = release_slots
-        self._waiting: dict[Key, int] = {}  # the number of open waits of each waiting job
+        self._open_waits: dict[Key, int] = {}  # the number of open waits of each waiting job
         self._waits_since: dict[Key, float] = {}
 
     def report_progress(
@@ -79,13 +79,13 @@ class JobPort:
     def send_chunk(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Queues a stream chunk. If the buffer is full, a thread blocks here, and a caller on the
         event loop gets an awaitable."""
-        sending = self._reports.stream_chunks.of(context.key, self._on_loop)
-        sending.put(step, text)
-        if sending.has_room:
+        buffer = self._reports.stream_chunks.of(context.key, self._on_loop)
+        buffer.put(step, text)
+        if buffer.has_room:
             return DONE
         if threading.get_ident() == self._thread_id:
-            return sending.room()
-        sending.wait_room(context)
+            return buffer.room()
+        buffer.wait_room(context)
         return DONE
 
     def sending_of(self, context: Context) -> ChunkBuffer | None:
@@ -94,29 +94,29 @@ class JobPort:
     def report_waiting(self, context: Context, more: int) -> None:
         """Counts a wait that begins (+1) or ends (-1). A waiting job frees its slot, because the
         jobs that it waits for may need it."""
-        self._on_loop(lambda: self._wait(context.key, more))
+        self._on_loop(lambda: self._count_wait(context.key, more))
 
     @property
     def is_crowded(self) -> bool:
         """Whether at least MANY_WAITING_JOBS jobs are waiting. Any thread may read it."""
-        return len(self._waiting) >= MANY_WAITING_JOBS
+        return len(self._open_waits) >= MANY_WAITING_JOBS
 
-    def _wait(self, key: Key, more: int) -> None:
-        before = len(self._waiting)
-        count = self._waiting.pop(key, 0) + more
+    def _count_wait(self, key: Key, delta: int) -> None:
+        waiting_before = len(self._open_waits)
+        count = self._open_waits.pop(key, 0) + delta
         if count:
-            self._waiting[key] = count
+            self._open_waits[key] = count
             self._waits_since.setdefault(key, self._loop.time())
         elif since := self._waits_since.pop(key, None):
             self._reports.measures.put_slotless(key, self._loop.time() - since)
-        after = len(self._waiting)
-        if before == WAITING_MAX < after:
+        waiting_after = len(self._open_waits)
+        if waiting_before == WAITING_MAX < waiting_after:
             logger.warning(
                 "%d jobs on this worker wait for other jobs. Further waiting jobs keep their "
                 "slots, which can cause a deadlock. Use a workflow, which holds no slots",
-                before,
+                waiting_before,
             )
-        if change := min(after, WAITING_MAX) - min(before, WAITING_MAX):
+        if change := min(waiting_after, WAITING_MAX) - min(waiting_before, WAITING_MAX):
             self._release_slots(change)
 
     def _on_loop(self, call: Callable[[], None]) -> None:
@@ -169,7 +169,7 @@ class JobPort:
     def is_full(self) -> bool:
         """Whether the worker is close to its limit of waiting jobs. Idle durable functions are then
         suspended early, to leave room for waiting jobs that cannot be suspended."""
-        return len(self._waiting) > WAITING_MAX - MANY_WAITING_JOBS
+        return len(self._open_waits) > WAITING_MAX - MANY_WAITING_JOBS
 
     def hurry_functions(self) -> None:
         """Suspends the idle durable functions, because the worker is shutting down."""
@@ -180,15 +180,15 @@ class JobPort:
     def begin_again(self, context: Context, payload: Any) -> bool:
         """Asks the cluster to restart the job with this payload (`BeginAgain`). Until the cluster
         responds, the attempt counts as having an unacknowledged result."""
-        renewal = self._loop.create_task(
-            self._report_renewal(context, payload), context=Variables()
+        restart_task = self._loop.create_task(
+            self._request_restart(context, payload), context=Variables()
         )
         self._reports.held.add(context.key)
-        self._renewal_tasks.add(renewal)
-        renewal.add_done_callback(self._renewal_tasks.discard)
+        self._restart_tasks.add(restart_task)
+        restart_task.add_done_callback(self._restart_tasks.discard)
         return True
 
-    async def _report_renewal(self, context: Context, payload: Any) -> None:
+    async def _request_restart(self, context: Context, payload: Any) -> None:
         code = detail = ""
         try:
             answer = await context.function().begin_again(payload)

@@ -76,21 +76,21 @@ class StoreSweeper:
         self._transport = transport
         self._locks = Locks(self._transport)
         self._outputs = outputs
-        digits = hashlib.sha256(outputs.address.encode()).hexdigest()[:8]
-        self._lock = f"large-outputs-{digits}"
+        address_hash = hashlib.sha256(outputs.address.encode()).hexdigest()[:8]
+        self._lock_name = f"large-outputs-{address_hash}"
         self._owner = ""
         self._renewed_at = 0.0
-        self._every_seconds = EVERY_SECONDS_MAX
+        self._interval_seconds = EVERY_SECONDS_MAX
         self._has_warned = False  # The current failure has been logged.
 
     async def run(self) -> None:
         """Sweeps at intervals until it is cancelled."""
         await asyncio.sleep(random.uniform(0, FIRST_SECONDS))
         while True:
-            await self._guarded()
-            await asyncio.sleep(self._every_seconds * random.uniform(0.5, 1.0))
+            await self._try_sweep()
+            await asyncio.sleep(self._interval_seconds * random.uniform(0.5, 1.0))
 
-    async def _guarded(self) -> None:
+    async def _try_sweep(self) -> None:
         try:
             await self.sweep()
         except NotFound:  # The nodes are of an earlier release.
@@ -111,59 +111,59 @@ class StoreSweeper:
     async def sweep(self) -> SweepResult:
         """Runs one sweep. Raises Conflict if another sweep is running or the next is not yet
         due."""
-        view = await self._ask("GET", "", None, StoreView)
+        view = await self._request("GET", "", None, StoreView)
         if not view.cleans or view.now is None:
             return SweepResult(0, 0)
         if view.kept_seconds:
-            wanted = max(view.kept_seconds / SWEEPS, EVERY_SECONDS_MIN)
-            self._every_seconds = min(wanted, EVERY_SECONDS_MAX)
-        if await self._is_taken():
+            interval_seconds = max(view.kept_seconds / SWEEPS, EVERY_SECONDS_MIN)
+            self._interval_seconds = min(interval_seconds, EVERY_SECONDS_MAX)
+        if await self._is_locked():
             raise Conflict(
                 "another worker is cleaning up the store, or did so recently, so this worker "
                 "skips the cleanup of large outputs"
             )
         self._owner = f"sweep {random.getrandbits(64):016x}"  # no other sweep has the same
-        await self._locks.acquire(self._lock, self._owner, ttl=self._every_seconds)
+        await self._locks.acquire(self._lock_name, self._owner, ttl=self._interval_seconds)
         self._renewed_at = time.monotonic()
         with closing(StoreIndex(view.cleans)) as index:
-            await self._fill(index)
+            await self._build_index(index)
             await self._find_forgotten(index)
-            claimed_by = int(view.now.timestamp()) - UNCLAIMED_SECONDS
-            swept = await self._remove(index, claimed_by)
-        if swept.files:
+            unclaimed_cutoff = int(view.now.timestamp()) - UNCLAIMED_SECONDS
+            result = await self._remove(index, unclaimed_cutoff)
+        if result.files:
             logger.info(
                 "removed %d files from the store of large outputs, because no job refers to "
                 "them any more",
-                swept.files,
+                result.files,
             )
-        if swept.left:
+        if result.left:
             logger.warning(
                 "%d files that no job refers to any more could not be removed from the store of "
                 "large outputs",
-                swept.left,
+                result.left,
             )
-        return swept
+        return result
 
-    async def _is_taken(self) -> bool:
+    async def _is_locked(self) -> bool:
         """Returns whether the lock is held. Unlike a failed acquisition, a read adds nothing to the
         Raft log."""
         with suppress(NotFound):
-            return bool((await self._locks.get(self._lock)).owner)
+            return bool((await self._locks.get(self._lock_name)).owner)
         return False
 
-    async def _fill(self, index: StoreIndex) -> None:
+    async def _build_index(self, index: StoreIndex) -> None:
         names = self._outputs.names()
-        while some := await run_in_daemon_thread(lambda: [*islice(names, NAMES_AT_ONCE)]):
-            began = time.monotonic()
-            await run_in_daemon_thread(partial(index.add, some))
-            await _throttle(began)
+        while batch := await run_in_daemon_thread(lambda: [*islice(names, NAMES_AT_ONCE)]):
+            started_at = time.monotonic()
+            await run_in_daemon_thread(partial(index.add, batch))
+            await _throttle(started_at)
         await run_in_daemon_thread(index.order)
 
     async def _find_forgotten(self, index: StoreIndex) -> None:
-        last = 0
-        while ids := await run_in_daemon_thread(partial(index.jobs_after, last, JOBS_MAX)):
+        last_job_id = 0
+        while ids := await run_in_daemon_thread(partial(index.jobs_after, last_job_id, JOBS_MAX)):
             body = StoredJobsRequest([str(job_id) for job_id in ids])
-            answer = await self._ask("POST", "/jobs", body, StoredJobsAnswer)
+            answer = await self._request("POST", "/jobs", body, StoredJobsAnswer)
             if not answer.complete:
                 raise QuorateError(
                     "the cluster is still fetching its history, so it is unknown which stored "
@@ -171,43 +171,45 @@ class StoreSweeper:
                 )
             forgotten = [int(job_id) for job_id in answer.forgotten]
             await run_in_daemon_thread(partial(index.forget, forgotten))
-            last = ids[-1]
+            last_job_id = ids[-1]
 
-    async def _remove(self, index: StoreIndex, claimed_by: int) -> SweepResult:
-        removed, wanted, last = 0, 0, ""
+    async def _remove(self, index: StoreIndex, unclaimed_cutoff: int) -> SweepResult:
+        removed, attempted, last_file_id = 0, 0, ""
         while files := await run_in_daemon_thread(
-            partial(index.free_after, last, FILES_MAX, claimed_by)
+            partial(index.free_after, last_file_id, FILES_MAX, unclaimed_cutoff)
         ):
-            answer = await self._ask("POST", "/files", StoredFilesRequest(files), StoredFilesAnswer)
-            used, last = set(answer.used), files[-1]
+            answer = await self._request(
+                "POST", "/files", StoredFilesRequest(files), StoredFilesAnswer
+            )
+            used, last_file_id = set(answer.used), files[-1]
             unused = [file_id for file_id in files if file_id not in used]
             names = await run_in_daemon_thread(partial(index.names_of, unused))
-            wanted += len(names)
+            attempted += len(names)
             for start in range(0, len(names), REMOVED_AT_ONCE):
-                await self._keep_lock()
-                some = names[start : start + REMOVED_AT_ONCE]
-                removed += await run_in_daemon_thread(partial(self._outputs.remove, some))
-        return SweepResult(removed, wanted - removed)
+                await self._renew_lock_if_due()
+                batch = names[start : start + REMOVED_AT_ONCE]
+                removed += await run_in_daemon_thread(partial(self._outputs.remove, batch))
+        return SweepResult(removed, attempted - removed)
 
-    async def _ask(self, method: str, path: str, body: object, kind: type[T]) -> T:
+    async def _request(self, method: str, path: str, body: object, response_type: type[T]) -> T:
         if body is not None:
-            await self._keep_lock()
+            await self._renew_lock_if_due()
         raw = None if body is None else msgspec.json.encode(body)
-        began = time.monotonic()
+        started_at = time.monotonic()
         answer = await self._transport.request(method, f"/v1/store{path}", raw, answer_seconds=300)
-        await _throttle(began)
-        return read(answer.body, kind)
+        await _throttle(started_at)
+        return read(answer.body, response_type)
 
-    async def _keep_lock(self) -> None:
+    async def _renew_lock_if_due(self) -> None:
         """Renews the lock when that is due. Raises Conflict if it was lost."""
-        if time.monotonic() - self._renewed_at > self._every_seconds / 3:
-            await self._locks.renew(self._lock, self._owner, ttl=self._every_seconds)
+        if time.monotonic() - self._renewed_at > self._interval_seconds / 3:
+            await self._locks.renew(self._lock_name, self._owner, ttl=self._interval_seconds)
             self._renewed_at = time.monotonic()
 
 
-async def _throttle(began: float) -> None:
+async def _throttle(started_at: float) -> None:
     """Throttles the sweep, so that scanning a million files does not slow down other work."""
-    await asyncio.sleep(min((time.monotonic() - began) * REST, REST_SECONDS_MAX))
+    await asyncio.sleep(min((time.monotonic() - started_at) * REST, REST_SECONDS_MAX))
 
 
 class StoreIndex:
@@ -215,16 +217,16 @@ class StoreIndex:
     It covers the files whose ids have the prefix `cleans`. Only one thread may use it at a time."""
 
     def __init__(self, cleans: str) -> None:
-        self._cleans = cleans
+        self._id_prefix = cleans
         self._db = sqlite3.connect("", check_same_thread=False, isolation_level=None)
         self._db.executescript(SCHEMA)
 
     def add(self, names: Sequence[str]) -> None:
-        found = ((parse_file_name(name), name) for name in names)
+        parsed = ((parse_file_name(name), name) for name in names)
         rows = (
             (*stored, name)
-            for stored, name in found
-            if stored is not None and stored.file_id.startswith(self._cleans)
+            for stored, name in parsed
+            if stored is not None and stored.file_id.startswith(self._id_prefix)
         )
         self._db.execute("BEGIN")
         self._db.executemany("INSERT INTO name VALUES (?, ?, ?, ?, ?)", rows)
@@ -259,10 +261,10 @@ class StoreIndex:
     def names_of(self, file_ids: Sequence[str]) -> list[str]:
         """Returns the names of these files, followed by those of the marker files that record which
         jobs use them."""
-        found = list[tuple[int, str]]()
+        rows = list[tuple[int, str]]()
         for file_id in file_ids:
-            found += self._db.execute("SELECT is_mark, name FROM name WHERE file = ?", (file_id,))
-        return [name for _, name in sorted(found)]
+            rows += self._db.execute("SELECT is_mark, name FROM name WHERE file = ?", (file_id,))
+        return [name for _, name in sorted(rows)]
 
     def close(self) -> None:
         self._db.close()

@@ -98,12 +98,14 @@ class OutputStore:
         """Asks the cluster above which size this job's output must go to the external store. The
         limit is higher if the cluster itself has to read the output."""
         try:
-            found = await self._secrets.transport.request("GET", f"/v1/jobs/{key[0]}/output-limit")
+            response = await self._secrets.transport.request(
+                "GET", f"/v1/jobs/{key[0]}/output-limit"
+            )
         except NotFound:  # The nodes are of an earlier release.
             return OutputLimitAnswer(LIMIT_BYTES)
         except Unavailable as error:
             raise RetryLater(AGAIN_SECONDS, error.message) from None
-        return read(found.body, OutputLimitAnswer)
+        return read(response.body, OutputLimitAnswer)
 
 
 async def require_store(outputs: LargeOutputs) -> None:
@@ -142,41 +144,41 @@ class StoreOutage:
 
     def __init__(self) -> None:
         self.is_on = False
-        self._asking = asyncio.Lock()
+        self._probe_lock = asyncio.Lock()
 
     async def read(self, work: Callable[[], T]) -> T:
         """Runs `work`, a read from the store. During an outage it raises RetryLater instead of
         waiting, because the job has not started yet."""
-        if self.is_on and self._asking.locked():
+        if self.is_on and self._probe_lock.locked():
             raise RetryLater(AGAIN_SECONDS, NO_ANSWER)
         try:
-            async with self._asking if self.is_on else nullcontext():
-                return await self._ask(work)
+            async with self._probe_lock if self.is_on else nullcontext():
+                return await self._call_store(work)
         except Unavailable as error:
             raise RetryLater(AGAIN_SECONDS, error.message) from None
 
     async def write(self, work: Callable[[], T]) -> T:
         """Runs `work`, a write to the store. The job's work is already done, so during an outage it
         waits as long as it can, and only then raises RetryLater."""
-        last = NO_ANSWER
+        last_error = NO_ANSWER
         if not self.is_on:
             try:
-                return await self._ask(work)
+                return await self._call_store(work)
             except Unavailable as error:
-                last = error.message
+                last_error = error.message
         try:
-            async with asyncio.timeout(_wait_limit_seconds()), self._asking:
+            async with asyncio.timeout(_wait_limit_seconds()), self._probe_lock:
                 while self.is_on:
                     await asyncio.sleep(POLL_SECONDS)
                     with suppress(Unavailable):
-                        return await self._ask(work)
+                        return await self._call_store(work)
         except TimeoutError:
-            raise RetryLater(AGAIN_SECONDS, last) from None
+            raise RetryLater(AGAIN_SECONDS, last_error) from None
         return await self.write(work)
 
-    async def _ask(self, work: Callable[[], T]) -> T:
+    async def _call_store(self, work: Callable[[], T]) -> T:
         try:
-            found = await run_in_daemon_thread(work)
+            result = await run_in_daemon_thread(work)
         except Unavailable as error:
             if not self.is_on:
                 logger.warning("%s; jobs that need the store of large outputs wait", error.message)
@@ -185,7 +187,7 @@ class StoreOutage:
         if self.is_on:
             logger.info("the store of large outputs answers again")
         self.is_on = False
-        return found
+        return result
 
 
 def _wait_limit_seconds() -> float:
@@ -193,5 +195,5 @@ def _wait_limit_seconds() -> float:
     timeout."""
     get_context = CURRENT.get(None)
     stop_at = get_context().stop_at if get_context is not None else 0.0
-    left = stop_at - time.monotonic() - POLL_SECONDS if stop_at else HOLD_SECONDS
-    return min(left, HOLD_SECONDS)
+    remaining_seconds = stop_at - time.monotonic() - POLL_SECONDS if stop_at else HOLD_SECONDS
+    return min(remaining_seconds, HOLD_SECONDS)

@@ -114,13 +114,15 @@ class PollLink:
         )
         self._ttl_seconds = 10.0
         self._draining = asyncio.Event()
-        self._reports = asyncio.Semaphore(REPORTS_AT_ONCE)
-        self._reporting: set[asyncio.Task[None]] = set()
-        self._registering = asyncio.Lock()
+        self._report_slots = asyncio.Semaphore(REPORTS_AT_ONCE)
+        self._report_tasks: set[asyncio.Task[None]] = set()
+        self._register_lock = asyncio.Lock()
         self._loops: list[asyncio.Task[None]] = []
         self._reports_overruns = True
-        self._usage_from = 0.0  # the loop time from which heartbeats carry the worker's usage
-        self._beats_early = asyncio.Event()
+        self._report_usage_from = (
+            0.0  # the loop time from which heartbeats carry the worker's usage
+        )
+        self._heartbeat_now = asyncio.Event()
 
     async def run(self) -> None:
         """Registers the worker, and then polls, sends heartbeats and reports until `leave`."""
@@ -134,13 +136,13 @@ class PollLink:
         try:
             await asyncio.gather(*self._loops)
         except asyncio.CancelledError:
-            if not any(part.cancelled() for part in self._loops):
+            if not any(task.cancelled() for task in self._loops):
                 raise
         finally:
-            for part in (*self._loops, *self._reporting):
-                part.cancel()
+            for task in (*self._loops, *self._report_tasks):
+                task.cancel()
             try:  # the worker may cancel this once more
-                await asyncio.gather(*self._loops, *self._reporting, return_exceptions=True)
+                await asyncio.gather(*self._loops, *self._report_tasks, return_exceptions=True)
             finally:
                 await self._transport.close()
 
@@ -159,8 +161,8 @@ class PollLink:
             logger.warning(
                 "the worker stopped without deregistering, because the request failed: %s", error
             )
-        for part in self._loops:
-            part.cancel()
+        for task in self._loops:
+            task.cancel()
 
     async def _repeat_forever(self, step: Any) -> None:
         """Repeats `step` forever, despite any error other than WorkerRefused."""
@@ -183,9 +185,9 @@ class PollLink:
 
     async def _register(self) -> None:
         identity = self._parts.identity
-        before = identity.worker_id
-        async with self._registering:
-            if identity.worker_id != before:
+        previous_id = identity.worker_id
+        async with self._register_lock:
+            if identity.worker_id != previous_id:
                 return  # Another loop has registered already.
             body = WorkerRequest(
                 name=identity.name, slots=identity.slots, queues=identity.queues,
@@ -193,14 +195,14 @@ class PollLink:
             )  # fmt: skip
             while True:
                 try:
-                    raw = await self._transport.request(
+                    response = await self._transport.request(
                         "POST", "/v1/workers", msgspec.json.encode(body)
                     )
                     break
                 except ValidationError as error:
                     raise WorkerRefused(error.message, code=error.code) from error
                 except AccessDenied as error:
-                    if before is None:
+                    if previous_id is None:
                         raise WorkerRefused(error.message, code=error.code) from error
                     # jobs still run, and a key can be renewed
                     self._outage_log.record_failure(error.message)
@@ -209,17 +211,17 @@ class PollLink:
                     self._outage_log.record_failure(str(error))
                     await asyncio.sleep(PAUSE_SECONDS)
             self._outage_log.end_outage()
-            welcome = read(raw.body, RegisteredAnswer)
-            identity.worker_id = self._parts.runner.worker_id = welcome.worker_id
-            self._ttl_seconds = max(0.3, welcome.ttl_seconds)
+            registration = read(response.body, RegisteredAnswer)
+            identity.worker_id = self._parts.runner.worker_id = registration.worker_id
+            self._ttl_seconds = max(0.3, registration.ttl_seconds)
             self._parts.watchdog.registered(
-                welcome.worker_id,
+                registration.worker_id,
                 self._transport.nodes,
                 self._ttl_seconds,
                 self._parts.credentials.key(),
             )
             nodes = ", ".join(map(masked, self._parts.nodes))
-            logger.info("worker %s polls %s for jobs", welcome.worker_id, nodes)
+            logger.info("worker %s polls %s for jobs", registration.worker_id, nodes)
             self._parts.on_registered()
 
     def _path(self, verb: str) -> str:
@@ -231,7 +233,7 @@ class PollLink:
             await runner.wait_change()
             return
         body = PollRequest(min(runner.free_slots, POLL_JOBS_MAX), POLL_SECONDS)
-        asking = asyncio.ensure_future(
+        poll_request = asyncio.ensure_future(
             self._transport.request(
                 "POST",
                 self._path("poll"),
@@ -242,31 +244,31 @@ class PollLink:
         )
         draining = asyncio.ensure_future(self._draining.wait())
         try:
-            await asyncio.wait((asking, draining), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((poll_request, draining), return_when=asyncio.FIRST_COMPLETED)
         finally:
             draining.cancel()
-            if not asking.done():
+            if not poll_request.done():
                 # If jobs were assigned to this request, the cluster takes them back when the next
                 # heartbeat omits them, or when the worker deregisters.
-                asking.cancel()
-        if asking.done() and not asking.cancelled():
-            polled = read(asking.result().body, PollAnswer)
+                poll_request.cancel()
+        if poll_request.done() and not poll_request.cancelled():
+            polled = read(poll_request.result().body, PollAnswer)
             runner.start([*map(_assignment, polled.jobs)])
 
     async def _heartbeat(self) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(self._ttl_seconds / 3):
-                await self._beats_early.wait()
-        self._beats_early.clear()
+                await self._heartbeat_now.wait()
+        self._heartbeat_now.clear()
         runner, reports = self._parts.runner, self._parts.reports
         held = dict.fromkeys([*runner.running, *reports.held])
-        over = reports.overrunning if self._reports_overruns else ()
+        overrunning = reports.overrunning if self._reports_overruns else ()
         body = HeartbeatRequest(
             running=[HeldAttempt(str(job_id), attempt) for job_id, attempt in held],
-            over=[HeldAttempt(str(job_id), attempt) for job_id, attempt in over],
+            over=[HeldAttempt(str(job_id), attempt) for job_id, attempt in overrunning],
         )
-        asked_at, meter = asyncio.get_running_loop().time(), self._parts.usage
-        usage = meter.read() if meter is not None and asked_at >= self._usage_from else None
+        sent_at, meter = asyncio.get_running_loop().time(), self._parts.usage
+        usage = meter.read() if meter is not None and sent_at >= self._report_usage_from else None
         if usage is not None:
             body = msgspec.structs.replace(body, cpu_cores=usage[0], memory_bytes=usage[1])
         try:
@@ -275,33 +277,33 @@ class PollLink:
             )
         except ValidationError:
             if usage is not None:  # A node of an earlier release: repeat the heartbeat without it.
-                self._usage_from = asked_at + USAGE_PAUSE_SECONDS
-                self._beats_early.set()
+                self._report_usage_from = sent_at + USAGE_PAUSE_SECONDS
+                self._heartbeat_now.set()
                 return
             if not body.over:
                 raise
             self._reports_overruns = False  # a node of an earlier release
             return
         self._outage_log.end_outage()
-        beat = read(response.body, HeartbeatAnswer)
-        runner.cancel([(int(item.job_id), item.attempt) for item in beat.cancel])
+        instructions = read(response.body, HeartbeatAnswer)
+        runner.cancel([(int(item.job_id), item.attempt) for item in instructions.cancel])
         runner.stop(
-            [(int(item.job_id), item.attempt) for item in beat.stop],
-            [(int(item.job_id), item.attempt) for item in beat.may_finish],
+            [(int(item.job_id), item.attempt) for item in instructions.stop],
+            [(int(item.job_id), item.attempt) for item in instructions.may_finish],
         )
-        reports.steps.hold.confirmed(asked_at, self._ttl_seconds)
-        wake(runner.running, [(int(item.job_id), item.attempt) for item in beat.woken])
-        if beat.tell_again:
+        reports.steps.hold.confirmed(sent_at, self._ttl_seconds)
+        wake(runner.running, [(int(item.job_id), item.attempt) for item in instructions.woken])
+        if instructions.tell_again:
             reports.stream_chunks.resend()
             runner.resend_reports()
-        if beat.drain:
+        if instructions.drain:
             self._parts.on_drain()
 
     async def _report(self) -> None:
         reports = self._parts.reports
         await reports.wake.wait()
         if reports.take_overruns():
-            self._beats_early.set()
+            self._heartbeat_now.set()
         self._chunk_poster.begin()
         results, progress, lines = reports.take()
         live_reports = [
@@ -310,29 +312,29 @@ class PollLink:
         ]
         await asyncio.gather(*live_reports)  # before the results, which may be of the same attempts
         for result in results:
-            await self._reports.acquire()
+            await self._report_slots.acquire()
             self._spawn(self._report_one(result))
         for (job_id, attempt), (fraction, message) in progress.items():
-            await self._reports.acquire()
-            shown = ProgressRequest(attempt, fraction=fraction, message=message)
-            self._spawn(self._report_live(job_id, shown))
+            await self._report_slots.acquire()
+            progress_request = ProgressRequest(attempt, fraction=fraction, message=message)
+            self._spawn(self._report_live(job_id, progress_request))
         for (job_id, attempt), log_fields in lines.items():
-            await self._reports.acquire()
+            await self._report_slots.acquire()
             self._spawn(self._report_live(job_id, LogRequest(**log_fields, attempt=attempt)))
 
     def _spawn(self, work: Any) -> None:
         task = asyncio.get_running_loop().create_task(work)
-        self._reporting.add(task)
-        task.add_done_callback(self._reported)
+        self._report_tasks.add(task)
+        task.add_done_callback(self._on_report_done)
 
-    def _reported(self, task: asyncio.Task[None]) -> None:
-        self._reporting.discard(task)
-        self._reports.release()
+    def _on_report_done(self, task: asyncio.Task[None]) -> None:
+        self._report_tasks.discard(task)
+        self._report_slots.release()
 
     async def _report_one(self, result: Result) -> None:
         """Sends one result, and retries until a node has answered."""
         await self._chunk_poster.end(result.key)
-        original = report = self._measured(
+        original = report = self._with_usage(
             _report_of(result, self._parts.identity.worker_id), result.key
         )
         while True:
@@ -349,9 +351,9 @@ class PollLink:
             except (Conflict, NotFound):
                 pass  # another attempt holds the job by now, or it is gone
             except QuorateError as error:
-                plain = _for_first_release(report)
-                if isinstance(error, ValidationError) and plain != report:
-                    report = plain
+                legacy_report = _for_first_release(report)
+                if isinstance(error, ValidationError) and legacy_report != report:
+                    report = legacy_report
                     continue
                 logger.error(
                     "the cluster refused the result that this worker reported for job %s: %s",
@@ -360,16 +362,16 @@ class PollLink:
                 )
                 if isinstance(original, CompleteRequest) and not isinstance(report, FailRequest):
                     # Without any result the job would run again and again.
-                    report = _refused(original, error)
+                    report = _failure_for_refusal(original, error)
                     continue
             self._parts.reports.release_acknowledged(result.key)
             return
 
-    def _measured(self, report: Ending, key: Key) -> Ending:
-        used = self._parts.reports.measures.of(key)
-        if used is None:
+    def _with_usage(self, report: Ending, key: Key) -> Ending:
+        usage = self._parts.reports.measures.of(key)
+        if usage is None:
             return report
-        cpu_us, memory_bytes, slotless_ms, took_ms = used
+        cpu_us, memory_bytes, slotless_ms, took_ms = usage
         return replace(
             report,
             cpu_seconds=cpu_us / 1e6 or None,
@@ -399,7 +401,7 @@ class PollLink:
         await self._transport.request("PUT", path, msgspec.json.encode(report))
 
 
-def _refused(completion: CompleteRequest, error: QuorateError) -> FailRequest:
+def _failure_for_refusal(completion: CompleteRequest, error: QuorateError) -> FailRequest:
     """Returns the failure that is reported in place of a result that the cluster has refused."""
     return FailRequest(
         str(error),
@@ -432,8 +434,8 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
 
 def _for_first_release(report: Ending) -> Ending:
     """Returns the report without the fields that a node of the first release refuses."""
-    unknown = "cpu_seconds", "memory_bytes", "slotless_seconds", "took_seconds"
-    report = replace(report, **dict.fromkeys(unknown))
+    newer_fields = "cpu_seconds", "memory_bytes", "slotless_seconds", "took_seconds"
+    report = replace(report, **dict.fromkeys(newer_fields))
     if isinstance(report, CompleteRequest):
         return replace(report, log=None)
     if isinstance(report, FailRequest):

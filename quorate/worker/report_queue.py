@@ -59,15 +59,15 @@ def _text_bytes(item: Item) -> int:
     return sum(len(value) for value in item[2:] if isinstance(value, (str, bytes)))
 
 
-def _completed(seq: int, items: list[Item], credit: int) -> bytes:
+def _completed_frame(seq: int, items: list[Item], credit: int) -> bytes:
     """Encodes successes as a columnar frame. A column that is empty for all of them is left out."""
     job_ids, attempts, *texts = zip(*items, strict=True)
     outputs, logs = texts or ((), ())
-    filled = (outputs if any(outputs) else None, logs if any(logs) else None)
-    return encode(("completed", seq, job_ids, attempts, *filled, credit))
+    columns = (outputs if any(outputs) else None, logs if any(logs) else None)
+    return encode(("completed", seq, job_ids, attempts, *columns, credit))
 
 
-def _queues() -> dict[str, list[Item]]:
+def _empty_queues() -> dict[str, list[Item]]:
     """Returns empty queues by kind of result. NO_OUTPUT, the most common kind, holds only
     keys."""
     return {NO_OUTPUT: [], "done": [], "failed": [], "released": []}
@@ -82,7 +82,7 @@ class ReportQueue:
         self.held: set[Key] = set()  # results that are not acknowledged yet
         self.mask = Mask()  # hides all secrets that this worker's jobs have received
         hide_in_records(self.mask)
-        self._queued = _queues()
+        self._queued = _empty_queues()
         self._text_bytes = 0
         self._credit = 0
         self._seq = 0
@@ -212,8 +212,10 @@ class ReportQueue:
 
     def resend_logs(self, texts: Mapping[Key, str]) -> None:
         """Queues the whole logs of these attempts, for a node that has not received them."""
-        later = [item for item in self._log if _key_of(item) not in texts]
-        self._log = [(*key, safe(self.mask(text)), True) for key, text in texts.items()] + later
+        other_lines = [item for item in self._log if _key_of(item) not in texts]
+        self._log = [
+            (*key, safe(self.mask(text)), True) for key, text in texts.items()
+        ] + other_lines
         if texts:
             self._arm_reports()
 
@@ -228,7 +230,7 @@ class ReportQueue:
         """Empties the queue into encoded frames. The leader receives results in
         `WorkerConnection._on_results`, and this queue holds them until `ack`."""
         self.wake.clear()
-        frames = [*self.steps.frames(self._next_number)] if self.steps.has_unsent else []
+        frames = [*self.steps.frames(self._next_seq)] if self.steps.has_unsent else []
         if self.checkpoints and self.takes_checkpoints:
             pending = self.checkpoints.take(self.held)
             for start in range(0, len(pending), CHECKPOINTS_AT_ONCE):
@@ -236,7 +238,7 @@ class ReportQueue:
         if self.measures:
             frames += self.measures.frames()
         if self.stream_chunks:
-            frames += self.stream_chunks.frames(self.mask.json, self._next_number)
+            frames += self.stream_chunks.frames(self.mask.json, self._next_seq)
         self._add_results(frames)
         if not self._overruns_reported:
             self._overruns_reported = True
@@ -253,11 +255,11 @@ class ReportQueue:
         for kind, queued in self._queued.items():
             if not queued:
                 continue
-            for items in self._chunks(queued):
+            for items in self._split_into_frames(queued):
                 self._seq += 1
                 self._unacked[self._seq] = (kind, items)
                 if kind == NO_OUTPUT or (kind == "done" and self.columns):
-                    frames.append(_completed(self._seq, items, credit))
+                    frames.append(_completed_frame(self._seq, items, credit))
                 else:
                     frames.append(encode((kind, self._seq, items, credit)))
                 credit = 0
@@ -273,11 +275,11 @@ class ReportQueue:
             self._queued["done"] += [(*key, None, None) for key in self._queued[NO_OUTPUT]]
             self._queued[NO_OUTPUT] = []
 
-    def _next_number(self) -> int:
+    def _next_seq(self) -> int:
         self._seq += 1
         return self._seq
 
-    def _chunks(self, items: list[Item]) -> Iterator[list[Item]]:
+    def _split_into_frames(self, items: list[Item]) -> Iterator[list[Item]]:
         if self._text_bytes + len(items) * ITEM_OVERHEAD_BYTES <= FRAME_BYTES_MAX:
             yield items
             return
@@ -331,23 +333,23 @@ class ReportQueue:
 
         `credit` replaces all earlier credit, because a new node starts counting at zero.
         """
-        queued = _queues()
+        queued = _empty_queues()
         for kind, items in self._unacked.values():
             queued[kind] += items
         for kind, items in self._queued.items():
             queued[kind] += items
         self._unacked = {}
-        gone = {(job_id, attempt) for job_id, attempt in stale}
+        stale_keys = {(job_id, attempt) for job_id, attempt in stale}
         self._queued = {
-            kind: [item for item in items if (item[0], item[1]) not in gone]
+            kind: [item for item in items if (item[0], item[1]) not in stale_keys]
             for kind, items in queued.items()
         }
         self._text_bytes = sum(_text_bytes(i) for items in self._queued.values() for i in items)
         self.held = {(item[0], item[1]) for items in self._queued.values() for item in items}
         self._credit = credit
-        self.checkpoints.forget(gone)
+        self.checkpoints.forget(stale_keys)
         self.checkpoints.resend()
-        self.measures.forget(gone)
+        self.measures.forget(stale_keys)
         self.measures.resend()
         self.stream_chunks.resend()
         self._overruns_reported = not self.overrunning
@@ -359,15 +361,15 @@ class ReportQueue:
     def take_overruns(self) -> bool:
         """Returns whether the set of overrunning attempts has changed. The cluster must learn that
         soon, or it starts retries beside them."""
-        are_others, self._overruns_reported = not self._overruns_reported, True
-        return are_others
+        has_changed, self._overruns_reported = not self._overruns_reported, True
+        return has_changed
 
     def take(self) -> tuple[list[Result], dict[Key, Progress], dict[Key, dict[str, Any]]]:
         """Takes the queued results, progress and log lines for polling. A result is held until
         `release_acknowledged`."""
         self.wake.clear()
         self._merge_successes(always=True)
-        taken = [Result(kind, item) for kind, items in self._queued.items() for item in items]
+        results = [Result(kind, item) for kind, items in self._queued.items() for item in items]
         self._queued = {kind: [] for kind in self._queued}
         self._text_bytes = self._credit = 0
         progress, self._progress = self._progress, {}
@@ -382,7 +384,7 @@ class ReportQueue:
         if self._report_timer is not None:
             self._report_timer.cancel()
             self._report_timer = None
-        return taken, progress, lines
+        return results, progress, lines
 
     def release_acknowledged(self, key: Key) -> None:
         """Releases a result for which the cluster has answered."""
@@ -412,35 +414,46 @@ class MeasureOutbox:
     def __init__(self, has_price: bool) -> None:
         self.is_supported = False  # whether the node supports measurements
         self._has_price = has_price  # Then the time without a slot is reported, because it is free.
-        self._known: dict[Key, tuple[int, int, int, int]] = {}
+        self._measurements: dict[Key, tuple[int, int, int, int]] = {}
         self._unsent: dict[Key, None] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._known)
+        return bool(self._measurements)
 
     def put(self, key: Key, cpu_us: int, memory_bytes: int) -> None:
         """Adds a measurement. An attempt that runs in a thread and then on the loop reports
         twice."""
-        before_us, most, slotless_ms, took_ms = self._known.get(key, NO_MEASUREMENT)
-        self._known[key] = before_us + cpu_us, max(most, memory_bytes), slotless_ms, took_ms
+        previous_cpu_us, peak_bytes, slotless_ms, took_ms = self._measurements.get(
+            key, NO_MEASUREMENT
+        )
+        self._measurements[key] = (
+            previous_cpu_us + cpu_us,
+            max(peak_bytes, memory_bytes),
+            slotless_ms,
+            took_ms,
+        )
         self._unsent[key] = None
 
     def put_slotless(self, key: Key, seconds: float, took_seconds: float = 0.0) -> None:
         """Adds `seconds` without a slot. `took_seconds` is the attempt's total time, if it has
         ended."""
         if self._has_price:
-            cpu_us, memory_bytes, before_ms, _ = self._known.get(key, NO_MEASUREMENT)
-            slotless_ms = before_ms + max(int(seconds * 1000), 0)
-            self._known[key] = cpu_us, memory_bytes, slotless_ms, int(took_seconds * 1000)
+            cpu_us, memory_bytes, previous_slotless_ms, _ = self._measurements.get(
+                key, NO_MEASUREMENT
+            )
+            slotless_ms = previous_slotless_ms + max(int(seconds * 1000), 0)
+            self._measurements[key] = cpu_us, memory_bytes, slotless_ms, int(took_seconds * 1000)
             self._unsent[key] = None
 
     def of(self, key: Key) -> tuple[int, int, int, int] | None:
         """Returns CPU microseconds, peak bytes, milliseconds without a slot and total milliseconds,
         or None if nothing was measured."""
-        return self._known.get(key)
+        return self._measurements.get(key)
 
     def frames(self) -> list[bytes]:
-        items = [(*key, *self._known[key]) for key in self._unsent] if self.is_supported else []
+        items = (
+            [(*key, *self._measurements[key]) for key in self._unsent] if self.is_supported else []
+        )
         self._unsent.clear()
         parts = (
             items[start : start + MEASUREMENTS_PER_FRAME]
@@ -450,11 +463,11 @@ class MeasureOutbox:
 
     def forget(self, keys: Iterable[Key]) -> None:
         for key in keys:
-            self._known.pop(key, None)
+            self._measurements.pop(key, None)
             self._unsent.pop(key, None)
 
     def resend(self) -> None:
-        self._unsent = dict.fromkeys(self._known)
+        self._unsent = dict.fromkeys(self._measurements)
 
 
 class CheckpointOutbox:

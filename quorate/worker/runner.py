@@ -49,7 +49,7 @@ ALARM_SECONDS = 1.0
 WORKER_SOURCE_PATHS = (
     str(Path(__file__).parent),
     cpu_and_memory_metering.__file__,
-)  # `measuring` wraps each step of a job.
+)  # `cpu_and_memory_metering` wraps each step of a job.
 
 
 class Runner(JobTasks):
@@ -58,16 +58,16 @@ class Runner(JobTasks):
     def __init__(self, executors: Mapping[str, Executor], outbox: ReportQueue, slots: int) -> None:
         super().__init__(outbox, self.release_slots)
         self.slots = slots
-        self._renewal_tasks = set()
+        self._restart_tasks = set()
         outbox.stream_chunks.is_running = lambda key: key in self.running
         self._released_slots = 0
         self._next_stop_at = math.inf  # No timeout expires before this time.
         self._executors = executors
         self._sweep_due = 0.0
-        self._sweeper: asyncio.TimerHandle | None = None
+        self._sweep_timer: asyncio.TimerHandle | None = None
         self._alarm: LoopAlarm | None = None
         self._hand_over: Callable[[list[Key]], None] = lambda keys: None
-        self._blocker = ""  # the name of the task that the alarm found blocking the loop
+        self._blocking_task_name = ""  # the name of the task that the alarm found blocking the loop
         self._is_releasing = False  # The worker is handing all of its jobs back.
         self.on_hung: Callable[[RunningAttempt], None] = self.abandon
         self.extend_deadline: Callable[[float], None] = lambda _: None  # receives new deadlines
@@ -86,7 +86,7 @@ class Runner(JobTasks):
             self._release_unstarted()
         for run in self.running.values():
             if run.task is task and run.started:
-                self._blocker = run.definition.name
+                self._blocking_task_name = run.definition.name
                 if run.stop_at and now >= run.stop_at:
                     if run.stop_reason is None:
                         self._begin_stop(run, TIMEOUT)
@@ -95,11 +95,11 @@ class Runner(JobTasks):
 
     def _release_unstarted(self) -> None:
         """Hands back the unstarted jobs for other workers. They end here without running."""
-        waiting = [run for run in self.running.values() if not (run.started or run.stop_reason)]
-        for run in waiting:
+        unstarted = [run for run in self.running.values() if not (run.started or run.stop_reason)]
+        for run in unstarted:
             self._begin_stop(run, RELEASED)
-        if waiting:
-            self._hand_over([run.key for run in waiting])
+        if unstarted:
+            self._hand_over([run.key for run in unstarted])
 
     # -- taking work ---------------------------------------------------------------------------
 
@@ -188,9 +188,9 @@ class Runner(JobTasks):
         """Starts the asyncio task that runs queued attempts, and the timer that checks timeouts."""
         if self._queue and self._next_task is None:
             self._next_task = self._create_shared_task()
-        if self._sweeper is None and self._running:
+        if self._sweep_timer is None and self._running:
             self._sweep_due = self._loop.time() + SWEEP_SECONDS
-            self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
+            self._sweep_timer = self._loop.call_later(SWEEP_SECONDS, self._sweep)
             if self._alarm is not None:
                 self._alarm.postpone()
 
@@ -293,7 +293,7 @@ class Runner(JobTasks):
             self._stop_timed_out(now)
         if self._alarm is not None:
             self._alarm.postpone() if self.running_count else self._alarm.disarm()
-        self._sweeper = (
+        self._sweep_timer = (
             self._loop.call_later(SWEEP_SECONDS, self._sweep) if self.running_count else None
         )
 
@@ -309,18 +309,18 @@ class Runner(JobTasks):
 
     def _warn_if_blocked(self, now: float) -> None:
         """Warns about a blocked loop, which delays heartbeats and can cost the worker its jobs."""
-        late = now - self._sweep_due
-        if late > BLOCKED_SECONDS:
+        blocked_seconds = now - self._sweep_due
+        if blocked_seconds > BLOCKED_SECONDS:
             names = {run.definition.name for run in self.running.values()}
-            others = ", ".join(["a job that has ended", "a busy host", *sorted(names)])
+            suspects = ", ".join(["a job that has ended", "a busy host", *sorted(names)])
             logger.warning(
                 "the event loop was blocked for %.1f s by %s. Put blocking code in a "
                 "plain function (def). If it holds the GIL, declare the task with "
                 'kind="process"',
-                late,
-                self._blocker or f"one of: {others}",
+                blocked_seconds,
+                self._blocking_task_name or f"one of: {suspects}",
             )
-        self._blocker = ""
+        self._blocking_task_name = ""
         self._sweep_due = now + SWEEP_SECONDS
 
     def _interrupt_again(self, run: RunningAttempt, now: float) -> None:
@@ -363,8 +363,8 @@ class Runner(JobTasks):
         """Cancels all attempts without reporting results. Returns the cancelled tasks."""
         running = self.running.values()
         self._queue.clear()
-        if self._sweeper is not None:
-            self._sweeper.cancel()
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
         if self._alarm is not None:  # Its timer would survive even an `exec`.
             self._alarm.close()
         tasks = [*filter(None, [self._next_task])]
@@ -413,7 +413,7 @@ class LoopAlarm:
         exceeded its timeout."""
         self._is_out_of_time = is_out_of_time
         self._handler = self._on_alarm
-        self._before = signal.signal(signal.SIGALRM, self._handler)
+        self._previous_handler = signal.signal(signal.SIGALRM, self._handler)
 
     def postpone(self) -> None:
         """Restarts the timer, because the loop is responsive."""
@@ -429,7 +429,7 @@ class LoopAlarm:
     def close(self) -> None:
         """Restores the previous signal handler."""
         self.disarm()
-        signal.signal(signal.SIGALRM, self._before or signal.SIG_DFL)
+        signal.signal(signal.SIGALRM, self._previous_handler or signal.SIG_DFL)
 
     def _on_alarm(self, number: int, frame: FrameType | None) -> None:
         if frame is None or frame.f_code.co_filename.startswith(WORKER_SOURCE_PATHS):

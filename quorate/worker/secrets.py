@@ -60,8 +60,8 @@ class SecretReader:
         if not values:
             return payload
         self._mask.add(values.values())
-        inside = {name: msgspec.json.encode(value)[1:-1] for name, value in values.items()}
-        return FilledPayload(filled(payload, inside), payload, values)
+        escaped_values = {name: msgspec.json.encode(value)[1:-1] for name, value in values.items()}
+        return FilledPayload(filled(payload, escaped_values), payload, values)
 
     async def close(self) -> None:
         await self.transport.close()

@@ -67,8 +67,8 @@ def excluded_builtins(
             f"no built-in task is named {', '.join(sorted(unknown))}; the valid names are "
             f"{', '.join(sorted(known))}"
         )
-    there = reached(containers, engines)
-    return [*without, *(name for name, is_there in there.items() if not is_there)]
+    configured = reached(containers, engines)
+    return [*without, *(name for name, is_configured in configured.items() if not is_configured)]
 
 
 def require_valid_built_in_queues(
@@ -104,8 +104,10 @@ def queues_of(app: Scheduler | None) -> list[str]:
     """Returns the default queues of a worker for this application."""
     if app is None:
         return ["default"]
-    named = {str(task.options["queue"]) for task in app.tasks.values() if "queue" in task.options}
-    return sorted(named | app.queues | {"default"})
+    task_queues = {
+        str(task.options["queue"]) for task in app.tasks.values() if "queue" in task.options
+    }
+    return sorted(task_queues | app.queues | {"default"})
 
 
 @asynccontextmanager
@@ -114,19 +116,19 @@ async def run_companions(worker: Worker, others: Sequence[Worker]) -> AsyncItera
     exception is raised."""
     failures: list[Exception] = []
 
-    async def serve(other: Worker) -> None:
+    async def serve(companion: Worker) -> None:
         try:
-            await other.run()
+            await companion.run()
         except Exception as error:
             failures.append(error)
             worker.stop()
 
-    tasks = [asyncio.create_task(serve(other)) for other in others]
+    tasks = [asyncio.create_task(serve(companion)) for companion in others]
     try:
         yield
     finally:
-        for other in others:
-            other.stop()
+        for companion in others:
+            companion.stop()
         if tasks:
             await asyncio.wait(tasks)
     if failures:
@@ -138,17 +140,17 @@ def built_in_task_warnings(workers: Iterable[Worker]) -> list[str]:
     machine."""
     warnings = []
     for worker in workers:
-        for name, (what, flags) in RISKS.items():
+        for name, (risk, flags) in RISKS.items():
             if worker.runs_built_in(name):
-                held = "; they run in the sandbox"
+                sandbox_note = "; they run in the sandbox"
                 images = " or ".join(worker.containers.images)
-                text = what.format(user=os.getuid(), images=images, engines=worker.engines)
+                text = risk.format(user=os.getuid(), images=images, engines=worker.engines)
                 if name == "command" and not worker.sandbox and worker._credentials.key():
                     text += ", and with them read this worker's API key"
                 warnings.append(
                     f"whoever may submit to {', '.join(worker.queues)} can {text}"
                     + (
-                        held
+                        sandbox_note
                         if name == "command" and worker.sandbox
                         else f"; limit that with {flags}"
                     )
@@ -178,11 +180,11 @@ def unconfined(worker: Worker) -> list[str]:
     """Returns the tasks that the sandbox does not cover, because they run in the worker's
     process."""
     tasks = worker.app.tasks.values() if worker.app is not None else ()
-    plain = "process" if worker.processes else "thread"
+    plain_kind = "process" if worker.processes else "thread"
     return sorted(
         task.name
         for task in tasks
-        if (plain if task.is_plain else task.kind) in ("async", "thread")
+        if (plain_kind if task.is_plain else task.kind) in ("async", "thread")
     )
 
 

@@ -63,15 +63,15 @@ class StepStore(Store):
         self._held_at = link.outbox.hold.since()
 
     def is_held(self, asked_at: float | None = None) -> bool:
-        hold = self._link.outbox.hold
+        lease = self._link.outbox.hold
         if asked_at is None:
-            return hold.is_certainly_held(self._held_at)
+            return lease.is_certainly_held(self._held_at)
         self._held_at = asked_at
-        return hold.is_certainly_held(asked_at) or asked_at >= hold.since()
+        return lease.is_certainly_held(asked_at) or asked_at >= lease.since()
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
-        if not (after or news) and (found := await self._link.outbox.begin(self.key)) is not None:
-            return found
+        if not (after or news) and (journal := await self._link.outbox.begin(self.key)) is not None:
+            return journal
         try:
             return await self._link.read(self.key, after, news=news)
         except RetryLater as error:
@@ -117,8 +117,8 @@ class StepLink:
         self._transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
         self._ready: dict[StepStore, None] = {}  # stores with unsent moves
         self._requests: set[asyncio.Task[None]] = set()
-        self._is_due = False
-        self._is_taken = False  # The cluster is known to support steps.
+        self._is_send_scheduled = False
+        self._cluster_supports_steps = False  # The cluster is known to support steps.
         self._warned_at: float | None = None
         self._failures_unlogged = 0
 
@@ -131,19 +131,19 @@ class StepLink:
         params = {"after": after or None, "news": "true" if news else None}
         while True:
             try:
-                if not self._is_taken:
+                if not self._cluster_supports_steps:
                     await self._transport.request("POST", "/v1/steps", ASKS)
-                    self._is_taken = True
+                    self._cluster_supports_steps = True
                 answer = await self._transport.request(
                     "GET", f"/v1/jobs/{key[0]}/steps", params=params
                 )
                 return read(answer.body, StepsAnswer)
             except NotFound as error:
-                if not self._is_taken:
-                    answered = (
+                if not self._cluster_supports_steps:
+                    message = (
                         f"the leader runs a release without durable functions: upgrade it ({error})"
                     )
-                    raise RetryLater(UPGRADE_SECONDS, answered) from None
+                    raise RetryLater(UPGRADE_SECONDS, message) from None
                 return StepsAnswer([])  # The job is gone, which its next move will reveal.
             except QuorateError as error:
                 if error.code == "feature_level":
@@ -174,14 +174,14 @@ class StepLink:
     def ask(self, store: StepStore) -> None:
         """Schedules the store's moves for an HTTP request."""
         self._ready[store] = None
-        if not self._is_due:
-            self._is_due = True
-            asyncio.get_running_loop().call_soon(self._begin, context=Variables())
+        if not self._is_send_scheduled:
+            self._is_send_scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_requests, context=Variables())
 
-    def _begin(self) -> None:
-        self._is_due = False
+    def _start_requests(self) -> None:
+        self._is_send_scheduled = False
         while self._ready and len(self._requests) < REQUESTS_MAX:
-            if pending_moves := self._take():
+            if pending_moves := self._take_batch():
                 self.resend_over_http(pending_moves)
 
     def resend_over_http(self, pending_moves: list[PendingMove]) -> None:
@@ -194,9 +194,9 @@ class StepLink:
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._requests.discard(task)
-        self._begin()
+        self._start_requests()
 
-    def _take(self) -> list[PendingMove]:
+    def _take_batch(self) -> list[PendingMove]:
         """Takes the moves for the next request."""
         pending_moves = list[PendingMove]()
         size = 0
@@ -218,7 +218,8 @@ class StepLink:
 
     async def _send(self, pending_moves: list[PendingMove]) -> None:
         moves = [
-            _move(each.store.key, each.number, self._masked(each.move)) for each in pending_moves
+            _to_wire_move(each.store.key, each.number, self._masked(each.move))
+            for each in pending_moves
         ]
         try:
             answers = await self._post(moves)
@@ -265,13 +266,15 @@ class StepLink:
         if self._warned_at is not None and now - self._warned_at < LOG_AGAIN_SECONDS:
             self._failures_unlogged += 1
             return
-        more = self._failures_unlogged
+        suppressed_count = self._failures_unlogged
         self._warned_at, self._failures_unlogged = now, 0
         logger.warning(
             "durable functions are paused, because a request to read or save their steps failed; "
             "retrying: %s%s",
             error,
-            f" ({more} more failures since the last warning)" if more else "",
+            f" ({suppressed_count} more failures since the last warning)"
+            if suppressed_count
+            else "",
         )
 
     async def close(self) -> None:
@@ -288,7 +291,7 @@ def _is_transient(error: QuorateError) -> bool:
     return isinstance(error, Unavailable | AccessDenied | QueueFull) or error.status >= SERVER_ERROR
 
 
-def _move(key: Key, number: int, move: StepMove) -> Move:
+def _to_wire_move(key: Key, number: int, move: StepMove) -> Move:
     job_id, attempt = key
     return Move(
         str(job_id), attempt, number, move.kind, msgspec.Raw(move.name), move.value,

@@ -55,13 +55,13 @@ class ChunkOutbox:
 
     def of(self, key: Key, on_loop: Callable[[Callable[[], None]], None]) -> ChunkBuffer:
         """Returns the attempt's chunk buffer, creating it if needed. It is thread-safe."""
-        found = self._by_key.get(key)
-        if found is None:
-            made = ChunkBuffer(key[1], lambda _: on_loop(lambda: self._is_due(key)))
-            found = self._by_key.setdefault(key, made)
-        return found
+        buffer = self._by_key.get(key)
+        if buffer is None:
+            new_buffer = ChunkBuffer(key[1], lambda _: on_loop(lambda: self._mark_due(key)))
+            buffer = self._by_key.setdefault(key, new_buffer)
+        return buffer
 
-    def _is_due(self, key: Key) -> None:
+    def _mark_due(self, key: Key) -> None:
         if (buffer := self._by_key.get(key)) is None:
             return  # it belongs to another worker by now
         self._due[key] = None
@@ -128,15 +128,15 @@ class ChunkOutbox:
             yield self._frame(next_number(), items, sent)
 
     def _frame(
-        self, number: int, items: list[tuple[object, ...]], sent: list[tuple[ChunkBuffer, int]]
+        self, seq: int, items: list[tuple[object, ...]], sent: list[tuple[ChunkBuffer, int]]
     ) -> bytes:
-        self._unacked[number] = sent
-        return encode(("pieces", number, items))
+        self._unacked[seq] = sent
+        return encode(("pieces", seq, items))
 
     def ack(self, number: int) -> None:
         """Records that the node has acknowledged this frame."""
-        for buffer, last in self._unacked.pop(number, ()):
-            buffer.took(last)
+        for buffer, last_chunk_number in self._unacked.pop(number, ()):
+            buffer.took(last_chunk_number)
 
     def take(self) -> list[tuple[Key, ChunkBuffer]]:
         """Takes the attempts that have new chunks or have just ended, with their buffers."""
@@ -149,7 +149,7 @@ class ChunkOutbox:
         self._next_at = 0.0
         for key, buffer in self._by_key.items():
             buffer.resend()
-            self._is_due(key)
+            self._mark_due(key)
 
 
 class ChunkPoster:
@@ -164,18 +164,18 @@ class ChunkPoster:
         self._outbox = outbox
         self._mask = mask
         self._put = put
-        self._under_way: dict[Key, asyncio.Task[None]] = {}
+        self._in_flight: dict[Key, asyncio.Task[None]] = {}
 
     def begin(self) -> None:
         """Starts sending all new chunks."""
         for key, buffer in self._outbox.take():
-            if key not in self._under_way:
+            if key not in self._in_flight:
                 posting = asyncio.get_running_loop().create_task(self._post(key, buffer))
-                self._under_way[key] = posting
+                self._in_flight[key] = posting
 
     async def end(self, key: Key) -> None:
         """Waits until the attempt's chunks are sent, because its result must follow them."""
-        if (posting := self._under_way.get(key)) is not None:
+        if (posting := self._in_flight.get(key)) is not None:
             await posting
 
     async def _post(self, key: Key, buffer: ChunkBuffer) -> None:
@@ -205,7 +205,9 @@ class ChunkPoster:
             buffer.drop()  # another worker has the job by now, or the node is of an older release
             if buffer.is_over:  # A new leader needs to know where the attempt has ended.
                 with suppress(QuorateError):
-                    last = PiecesRequest([], buffer.end, buffer.end, UNSET, False, True, key[1])
-                    await self._put(key[0], last)
+                    end_marker = PiecesRequest(
+                        [], buffer.end, buffer.end, UNSET, False, True, key[1]
+                    )
+                    await self._put(key[0], end_marker)
         finally:
-            del self._under_way[key]
+            del self._in_flight[key]

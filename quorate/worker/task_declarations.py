@@ -80,13 +80,13 @@ class Declarer:
         self._release = release
         self._connect = connect
         self._worker_id: str | None = None
-        self._again = asyncio.Event()
+        self._reregistered = asyncio.Event()
         self.has_options = any(each != NO_OPTIONS for each in self._options.values())
         self.tried = asyncio.Event()  # the first attempt has ended, with or without success
 
     def registered(self, worker_id: str | None) -> None:
         if self._worker_id not in (None, worker_id) and self.has_options:
-            self._again.set()
+            self._reregistered.set()
         self._worker_id = worker_id
 
     async def run(self) -> None:
@@ -100,8 +100,8 @@ class Declarer:
             if pause:
                 await asyncio.sleep(pause)
                 continue
-            await self._again.wait()
-            self._again.clear()
+            await self._reregistered.wait()
+            self._reregistered.clear()
             replace = False
 
     async def _declare(self, replace: bool) -> float:

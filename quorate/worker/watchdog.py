@@ -48,30 +48,33 @@ class Watchdog:
         self._registration: dict[str, Any] = {"ttl_seconds": TTL_SECONDS}
         self._groups: set[int] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._renewals = 0
+        self._restarts = 0
         # Returns the latest deadline of the running jobs. Only `quorate worker` sets it, because
         # the watchdog kills a process that is blocked beyond that time.
         self.last_stop_at: Callable[[], float] = lambda: math.inf
-        self._useful_until = math.inf
+        self._kill_deadline = math.inf
         self.on_turn: Callable[[], None] = lambda: None
 
     def start(self) -> None:
         """Starts the watchdog process. Call it in a running loop."""
         self._start()
-        self._turn()
+        self._tick()
 
     def _start(self) -> None:
         if not sys.executable:  # an embedded interpreter
             return
         arguments = [sys.executable, "-I", "-S", str(PROGRAM), str(os.getpid()), self.mark]
-        calls, self.calls.descriptor = self.calls.descriptor, -1  # The number may be reused later.
+        calls_descriptor, self.calls.descriptor = (
+            self.calls.descriptor,
+            -1,
+        )  # The number may be reused later.
         try:
             self._process = subprocess.Popen(
-                [*arguments, str(calls)],
+                [*arguments, str(calls_descriptor)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 start_new_session=True,
-                pass_fds=(calls,) if calls >= 0 else (),
+                pass_fds=(calls_descriptor,) if calls_descriptor >= 0 else (),
             )
         except OSError as error:
             logger.warning(
@@ -81,8 +84,8 @@ class Watchdog:
             )
             return
         finally:
-            if calls >= 0:
-                os.close(calls)
+            if calls_descriptor >= 0:
+                os.close(calls_descriptor)
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
         self._send({**self._registration, "groups": list(self._groups)})
@@ -112,27 +115,27 @@ class Watchdog:
         It is called from a signal handler. If it fails, the worker hands them back when the loop
         resumes.
         """
-        for at in range(0, len(keys), KEYS_AT_ONCE):
-            message = {"waiting": keys[at : at + KEYS_AT_ONCE]}
+        for start in range(0, len(keys), KEYS_AT_ONCE):
+            message = {"waiting": keys[start : start + KEYS_AT_ONCE]}
             self._write(json.dumps(message).encode() + b"\n")
 
-    def _turn(self) -> None:
+    def _tick(self) -> None:
         """Tells the watchdog periodically that the loop is responsive."""
         self._send_deadline(self.last_stop_at())
         self.on_turn()
         pause = float(self._registration["ttl_seconds"]) / CHECKS_PER_TTL
-        self._timer = asyncio.get_running_loop().call_later(pause, self._turn)
+        self._timer = asyncio.get_running_loop().call_later(pause, self._tick)
 
     def extend_deadline(self, stop_at: float) -> None:
         """Postpones the time after which the watchdog kills a blocked worker, if new jobs time out
         later. It is sent at once, because those jobs may block the loop before the next update."""
-        if stop_at > self._useful_until:
+        if stop_at > self._kill_deadline:
             self._send_deadline(stop_at)
 
     def _send_deadline(self, stop_at: float) -> None:
         # The extra second saves a message for each job that starts within it.
-        self._useful_until = stop_at + 1.0 if stop_at else 0.0
-        message = {"useful_until": self._useful_until or math.inf}
+        self._kill_deadline = stop_at + 1.0 if stop_at else 0.0
+        message = {"useful_until": self._kill_deadline or math.inf}
         self._write(json.dumps(message).encode() + b"\n")
 
     def _send(self, message: dict[str, Any]) -> None:
@@ -140,7 +143,7 @@ class Watchdog:
         state."""
         if self._process is not None and not self._write(json.dumps(message).encode() + b"\n"):
             self._process.kill()
-            self._renew()
+            self._restart()
 
     def _write(self, line: bytes) -> bool:
         process = self._process
@@ -151,22 +154,22 @@ class Watchdog:
         except BlockingIOError:
             return False
         except OSError:
-            self._renew()
+            self._restart()
             return True
 
-    def _renew(self) -> None:
-        self._forget()
-        if self._renewals == RENEWALS_MAX:
+    def _restart(self) -> None:
+        self._detach_process()
+        if self._restarts == RENEWALS_MAX:
             logger.warning("the watchdog process keeps exiting: the worker continues without one")
             return
-        self._renewals += 1
+        self._restarts += 1
         logger.info(
             "the watchdog process has exited; starting another one to watch this worker's event "
             "loop"
         )
         self._start()
 
-    def _forget(self) -> None:
+    def _detach_process(self) -> None:
         process, self._process = self._process, None
         if process is not None and process.stdin is not None:
             with contextlib.suppress(OSError):
@@ -177,7 +180,7 @@ class Watchdog:
         if self._timer is not None:
             self._timer.cancel()
         process = self._process
-        self._forget()
+        self._detach_process()
         if process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 await asyncio.to_thread(process.wait, END_SECONDS)
@@ -193,7 +196,7 @@ class ThreadCalls:
     def __init__(self) -> None:
         self.descriptor = -1  # for the watchdog
         self._rows = count()
-        self._own = threading.local()
+        self._thread_local = threading.local()
         self._memory: mmap.mmap | None = None
         if hasattr(os, "memfd_create"):
             self.descriptor = os.memfd_create("quorate-calls")
@@ -202,15 +205,15 @@ class ThreadCalls:
 
     def run(self, function: Callable[[], Any]) -> Any:
         """Calls the current job's function, and records the job in the thread's row meanwhile."""
-        own, memory = self._own, self._memory
+        thread_local, memory = self._thread_local, self._memory
         try:
-            row, thread_id = own.place
+            row, thread_id = thread_local.place
         except AttributeError:
-            row, thread_id = own.place = next(self._rows), threading.get_native_id()
+            row, thread_id = thread_local.place = next(self._rows), threading.get_native_id()
         if memory is None or row >= CALLS_MAX:
             return function()
         # Most jobs never need their Context, so it is not created just for this.
-        get_context, at = CURRENT.get(), row * CALL.size
+        get_context, offset = CURRENT.get(), row * CALL.size
         job = getattr(get_context, "__self__", None)
         if isinstance(job, RunningAttempt):
             name = job.definition.name
@@ -218,8 +221,8 @@ class ThreadCalls:
             job = get_context()
             name = job.name
         fields = (thread_id, *job.key, job.failures, job.stop_at, name.encode()[:NAME_BYTES])
-        memory[at : at + CALL.size] = CALL.pack(*fields)
+        memory[offset : offset + CALL.size] = CALL.pack(*fields)
         try:
             return function()
         finally:
-            memory[at : at + CALL.size] = NO_CALL
+            memory[offset : offset + CALL.size] = NO_CALL

@@ -74,21 +74,21 @@ class WatchedWorker:
         self.groups: list[int] = []
         self.turned_at = time.monotonic()  # when its loop was last responsive
         self.heartbeat_at = 0.0  # when the last heartbeat was sent for it
-        self._useful_until = math.inf  # the latest deadline of its jobs, on the monotonic clock
+        self._kill_deadline = math.inf  # the latest deadline of its jobs, on the monotonic clock
         self._blocked_checks = 0  # in a row
-        self._calls = calls
-        self._used_before: dict[int, int] = {}  # CPU time of its threads when the loop stopped
+        self._calls_descriptor = calls
+        self._cpu_baseline: dict[int, int] = {}  # CPU time of its threads when the loop stopped
         self._late_checks = 0  # in a row
-        self._rest = b""
-        self._waiting: list[tuple[int, int]] = []  # attempts to hand back
+        self._partial_line = b""
+        self._to_hand_back: list[tuple[int, int]] = []  # attempts to hand back
 
     def take(self, data: bytes) -> None:
         """Processes data from the pipe, which may end in the middle of a line."""
-        *lines, self._rest = (self._rest + data).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         for line in lines:
             message: dict[str, Any] = scan(line.decode(), 0)[0] if line else {}
             if "waiting" in message:
-                self._waiting += message["waiting"]
+                self._to_hand_back += message["waiting"]
                 continue
             self.turned_at = time.monotonic()
             self._apply(message)
@@ -99,15 +99,15 @@ class WatchedWorker:
         self._key = message.get("key", self._key)
         self.ttl_seconds = message.get("ttl_seconds", self.ttl_seconds)
         self.groups = message.get("groups", self.groups)
-        self._useful_until = message.get("useful_until", self._useful_until)
+        self._kill_deadline = message.get("useful_until", self._kill_deadline)
 
     def kill_if_blocked(self) -> None:
         """Kills the worker if its loop is still blocked after all its jobs have timed out. A call
         into C may block the interpreter forever."""
         now = time.monotonic()
         is_blocked = now - self.turned_at > self.ttl_seconds * SILENT_SHARE
-        is_useless = is_blocked and now > self._useful_until and not _is_stopped(self.pid)
-        self._blocked_checks = self._blocked_checks + 1 if is_useless else 0
+        is_past_deadline = is_blocked and now > self._kill_deadline and not _is_stopped(self.pid)
+        self._blocked_checks = self._blocked_checks + 1 if is_past_deadline else 0
         if self._blocked_checks == BLOCKED_CHECKS_MAX:
             print(
                 f"quorate: a task has held up the worker for {now - self.turned_at:.0f} s, beyond "
@@ -122,29 +122,33 @@ class WatchedWorker:
         that job is reported as failed."""
         now = time.monotonic()
         if now - self.turned_at < self.ttl_seconds * SILENT_SHARE or _is_stopped(self.pid):
-            self._used_before, self._late_checks = {}, 0
+            self._cpu_baseline, self._late_checks = {}, 0
             return
-        used = _cpu_times(self.pid)
-        before = self._used_before = self._used_before or used
-        holder = max(used, key=lambda thread: used[thread] - before.get(thread, 0), default=0)
-        job_id, attempt, failures, stop_at, name = self._call_of(holder)
+        cpu_times = _cpu_times(self.pid)
+        baseline = self._cpu_baseline = self._cpu_baseline or cpu_times
+        busiest_thread = max(
+            cpu_times, key=lambda thread: cpu_times[thread] - baseline.get(thread, 0), default=0
+        )
+        job_id, attempt, failures, stop_at, name = self._call_of(busiest_thread)
         self._late_checks = self._late_checks + 1 if 0 < stop_at < now else 0
         if self._late_checks != BLOCKED_CHECKS_MAX:
             return
         task = name.rstrip(b"\0").decode(errors="replace")
-        why = (
+        reason = (
             f"{task} blocked its whole worker in one call of a C extension: declare the task "
             'with kind="process"'
         )
         print(
-            f"quorate: job {job_id} is beyond its timeout, and {why}", file=sys.stderr, flush=True
+            f"quorate: job {job_id} is beyond its timeout, and {reason}",
+            file=sys.stderr,
+            flush=True,
         )
         os.kill(self.pid, signal.SIGKILL)
         message = {
             "worker_id": self.worker_id,
             "attempt": attempt,
             "error_type": "timeout",
-            "error": f"ran longer than its timeout; {why}",
+            "error": f"ran longer than its timeout; {reason}",
             "retryable": failures == 0,  # Each attempt kills a worker.
         }
         any(
@@ -153,8 +157,8 @@ class WatchedWorker:
 
     def _call_of(self, thread: int) -> tuple[int, int, int, float, bytes]:
         """Returns the thread's row in the shared table, or zeros if it runs no job."""
-        if self._calls >= 0 and thread:
-            for row in CALL.iter_unpack(os.pread(self._calls, CALL.size * CALLS_MAX, 0)):
+        if self._calls_descriptor >= 0 and thread:
+            for row in CALL.iter_unpack(os.pread(self._calls_descriptor, CALL.size * CALLS_MAX, 0)):
                 if row[0] == thread:
                     return row[1:]
         return 0, 0, 0, 0.0, b""
@@ -177,12 +181,12 @@ class WatchedWorker:
         """Returns to the cluster the attempts that the blocked worker cannot start. It sends one
         request per attempt, which every release supports. If no node responds, the worker returns
         them itself when its loop resumes."""
-        while self._waiting:
-            job_id, attempt = self._waiting.pop(0)
+        while self._to_hand_back:
+            job_id, attempt = self._to_hand_back.pop(0)
             message = {"worker_id": self.worker_id, "attempt": attempt}
             path = f"/v1/jobs/{job_id}/release"
             if not any(_send("PUT", f"{node}{path}", message, self._key) for node in self.nodes):
-                self._waiting.clear()
+                self._to_hand_back.clear()
 
     def end_commands(self) -> None:
         """Kills the processes that the worker has left behind."""
@@ -190,49 +194,49 @@ class WatchedWorker:
             time.sleep(TERM_SECONDS)
             self._signal_all(signal.SIGKILL)
 
-    def _signal_all(self, number: int) -> bool:
-        found = False
-        for process in [*(-group for group in self.groups), *_marked(self._mark)]:
+    def _signal_all(self, signal_number: int) -> bool:
+        has_signalled = False
+        for process in [*(-group for group in self.groups), *_pids_with_mark(self._mark)]:
             try:
-                os.kill(process, number)
-                found = True
+                os.kill(process, signal_number)
+                has_signalled = True
             except (ProcessLookupError, PermissionError):
                 pass
-        return found
+        return has_signalled
 
 
-def _marked(mark: bytes) -> list[int]:
+def _pids_with_mark(mark: bytes) -> list[int]:
     """Returns the processes with this mark in their environment (Linux only). The worker may have
     died before it could report a new command."""
     return [
         int(name)
-        for name in _names("/proc")
-        if name.isdecimal() and mark in _text(f"/proc/{name}/environ").split(b"\0")
+        for name in _list_folder("/proc")
+        if name.isdecimal() and mark in _read_file(f"/proc/{name}/environ").split(b"\0")
     ]
 
 
 def _cpu_times(pid: int) -> dict[int, int]:
     """Returns the CPU time of each thread, in ticks (Linux only)."""
-    found = {}
-    for thread in _names(f"/proc/{pid}/task"):
-        if fields := _text(f"/proc/{pid}/task/{thread}/stat").rpartition(b")")[2].split():
-            found[int(thread)] = int(fields[11]) + int(fields[12])
-    return found
+    ticks_by_thread = {}
+    for thread in _list_folder(f"/proc/{pid}/task"):
+        if fields := _read_file(f"/proc/{pid}/task/{thread}/stat").rpartition(b")")[2].split():
+            ticks_by_thread[int(thread)] = int(fields[11]) + int(fields[12])
+    return ticks_by_thread
 
 
 def _is_stopped(pid: int) -> bool:
     """Returns whether SIGSTOP or a debugger has paused the process (Linux only)."""
-    return _text(f"/proc/{pid}/stat").rpartition(b")")[2].split()[:1] in ([b"T"], [b"t"])
+    return _read_file(f"/proc/{pid}/stat").rpartition(b")")[2].split()[:1] in ([b"T"], [b"t"])
 
 
-def _names(folder: str) -> list[str]:
+def _list_folder(folder: str) -> list[str]:
     try:
         return os.listdir(folder)  # noqa: PTH208 - pathlib costs memory
     except OSError:
         return []
 
 
-def _text(path: str) -> bytes:
+def _read_file(path: str) -> bytes:
     """Reads a file. Returns b"" if that fails."""
     try:
         with open(path, "rb") as file:  # noqa: PTH123
@@ -248,9 +252,9 @@ def _send(method: str, url: str, message: dict[str, Any], key: str) -> bool:
     from urllib.parse import urlsplit
 
     parts = urlsplit(url)
-    make = HTTPSConnection if parts.scheme == "https" else HTTPConnection
+    connection_class = HTTPSConnection if parts.scheme == "https" else HTTPConnection
     try:
-        connection = make(parts.hostname or "", parts.port, timeout=ANSWER_SECONDS)
+        connection = connection_class(parts.hostname or "", parts.port, timeout=ANSWER_SECONDS)
         try:
             headers = {"Content-Type": "application/json"}
             if key:

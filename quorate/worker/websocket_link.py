@@ -53,7 +53,7 @@ class StreamLink:
         self._received_at = 0.0
         self._sent_at = 0.0
         self._heartbeat_due = False
-        self._takes_usage = False  # Nodes of earlier releases do not.
+        self._node_supports_usage = False  # Nodes of earlier releases do not.
         self._usage: tuple[float, int | None] | None = None  # a reading that is not sent yet
         self._draining = False
         self._drain_sent = False
@@ -64,7 +64,7 @@ class StreamLink:
         self._registered_key: str | None = None
         self._registered_labels: dict[str, str] = {}
         self._outage_log = OutageLog()
-        self._closing: set[asyncio.Task[bool]] = set()
+        self._close_tasks: set[asyncio.Task[bool]] = set()
 
     # -- lifetime ------------------------------------------------------------------------------
 
@@ -93,7 +93,7 @@ class StreamLink:
                 tries = 0 if self._registered else tries + 1
                 pause = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2 ** min(tries, 8))
                 await asyncio.sleep(random.uniform(pause / 4, pause))
-            await asyncio.gather(*self._closing, return_exceptions=True)
+            await asyncio.gather(*self._close_tasks, return_exceptions=True)
         self._finished.set()
 
     def stop_taking(self) -> None:
@@ -139,7 +139,7 @@ class StreamLink:
         except aiohttp.WSServerHandshakeError as error:
             if is_refused(error.status, error.headers):
                 raise KeyRefused(url) from error
-            self._learn(error)
+            self._take_leader_hint(error)
             if error.status != NOT_LEADER_STATUS:  # The response did not come from a node.
                 self._finder.missed(route.leader)
             raise LinkLost(
@@ -154,10 +154,10 @@ class StreamLink:
         """Closes the socket in the background, because a silent node would not answer the
         handshake."""
         closing = asyncio.get_running_loop().create_task(socket.close())
-        self._closing.add(closing)
-        closing.add_done_callback(self._closing.discard)
+        self._close_tasks.add(closing)
+        closing.add_done_callback(self._close_tasks.discard)
 
-    def _learn(self, error: aiohttp.WSServerHandshakeError) -> None:
+    def _take_leader_hint(self, error: aiohttp.WSServerHandshakeError) -> None:
         """Takes the leader's address from a follower's refusal, if it has one."""
         leader = error.headers.get("X-Quorate-Leader", "") if error.headers else ""
         if leader.startswith("http"):
@@ -172,7 +172,7 @@ class StreamLink:
             labels=self._registered_labels, worker_id=identity.worker_id,
             running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])), speaks=CAPABILITIES,
         )  # fmt: skip
-        asked_at = asyncio.get_running_loop().time()
+        sent_at = asyncio.get_running_loop().time()
         await socket.send_bytes(frames.encode(from_worker.Register(offer)))
         async with asyncio.timeout(REGISTER_SECONDS):
             answer = await self._receive_frame(socket)
@@ -193,11 +193,11 @@ class StreamLink:
             parts.credentials.key(),
         )
         parts.runner.drop(answer.stale)
-        parts.reports.steps.hold.confirmed(asked_at, self._ttl_seconds)
+        parts.reports.steps.hold.confirmed(sent_at, self._ttl_seconds)
         parts.reports.columns = frames.COLUMNS in answer.speaks
         parts.reports.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
         parts.reports.measures.is_supported = frames.MEASURES in answer.speaks
-        self._takes_usage = frames.USAGE in answer.speaks
+        self._node_supports_usage = frames.USAGE in answer.speaks
         parts.reports.stream_chunks.is_supported = frames.PIECES in answer.speaks
         parts.reports.steps.is_supported = frames.STEPS in answer.speaks
         parts.reports.restart(answer.stale, parts.runner.free_slots)
@@ -212,20 +212,20 @@ class StreamLink:
 
     async def _exchange_frames(self, socket: aiohttp.ClientWebSocketResponse, route: Route) -> None:
         loop = asyncio.get_running_loop()
-        parts = [
+        tasks = [
             loop.create_task(self._read(socket, route.url)),
             loop.create_task(self._write(socket)),
             loop.create_task(self._watch(route)),
             loop.create_task(self._check_leader(route.leader)),
         ]
         try:
-            done, _ = await asyncio.wait(parts, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for part in parts:
-                part.cancel()
-            await asyncio.gather(*parts, return_exceptions=True)
-        for part in done:
-            part.result()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        for task in done:
+            task.result()
 
     async def _receive_frame(
         self, socket: aiohttp.ClientWebSocketResponse
@@ -244,13 +244,13 @@ class StreamLink:
         except msgspec.MsgspecError as error:
             raise LinkLost(f"the node sent a frame that cannot be read: {error}") from error
         if isinstance(frame, from_node.Error):
-            self._refused(frame)
+            self._raise_for_error(frame)
         if isinstance(frame, from_node.Moved):
             self._finder.hint = frame.leader.rstrip("/") if frame.leader else None
             raise LinkLost("the node is no longer the leader")
         return frame
 
-    def _refused(self, frame: from_node.Error) -> None:
+    def _raise_for_error(self, frame: from_node.Error) -> None:
         """Raises LinkLost if a retry can help, and otherwise WorkerRefused."""
         identity = self._parts.identity
         if self._registered or frame.code in TRANSIENT_ERRORS:
@@ -337,7 +337,11 @@ class StreamLink:
                         f"the node was silent for {self._ttl_seconds:g} s, so the worker connects "
                         "again"
                     )
-            if self._takes_usage and self._parts.usage and (usage := self._parts.usage.read()):
+            if (
+                self._node_supports_usage
+                and self._parts.usage
+                and (usage := self._parts.usage.read())
+            ):
                 self._usage = usage
                 self._parts.reports.wake.set()
             if loop.time() - self._sent_at >= self._ttl_seconds / 4:
@@ -351,11 +355,13 @@ class StreamLink:
         link is dropped only if another node names a different leader.
         """
         loop, reports = asyncio.get_running_loop(), self._parts.reports
-        pause_s, owed, contact_at = DOUBT_SECONDS, False, 0.0
+        pause_s, awaits_ack, contact_at = DOUBT_SECONDS, False, 0.0
         while True:
             await asyncio.sleep(random.uniform(pause_s / 2, pause_s))
-            is_silent = owed and reports.has_unacknowledged and contact_at == self._received_at
-            owed, contact_at = reports.has_unacknowledged, self._received_at
+            is_silent = (
+                awaits_ack and reports.has_unacknowledged and contact_at == self._received_at
+            )
+            awaits_ack, contact_at = reports.has_unacknowledged, self._received_at
             # A node sends a frame at least every third of the TTL.
             is_silent |= loop.time() - contact_at > self._ttl_seconds / 3 + DOUBT_SECONDS
             if not is_silent:
@@ -398,46 +404,48 @@ class LeaderFinder:
         self.addresses = Addresses(nodes)
         self.hint: str | None = None
         self.session: aiohttp.ClientSession | None = None
-        self._out_of_reach: dict[str, float] = {}  # unreachable leaders, and when to try each again
+        self._unreachable_until: dict[
+            str, float
+        ] = {}  # unreachable leaders, and when to try each again
 
     async def leader(self) -> Route:
         """Returns a route to the leader. Raises LinkLost if no node answers."""
         hint, self.hint = self.hint, None
-        if hint and not self._is_out_of_reach(hint) and hint not in self.addresses.superseded:
+        if hint and not self._is_unreachable(hint) and hint not in self.addresses.superseded:
             return Route(hint, hint)
         reachable: str | None = None
-        asked = self._in_turn()
-        for node in asked:
+        candidates = self._nodes_by_preference()
+        for node in candidates:
             try:
-                leader = await self._ask(node, CONNECT_SECONDS)
+                leader = await self._ask_for_leader(node, CONNECT_SECONDS)
             except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
                 continue
             if leader is not None:
-                is_relayed = leader != node.rstrip("/") and self._is_out_of_reach(leader)
+                is_relayed = leader != node.rstrip("/") and self._is_unreachable(leader)
                 return Route(node.rstrip("/") if is_relayed else leader, leader)
             reachable = node
         if reachable is None:
             raise LinkLost(
-                f"the worker cannot reach the cluster: none of {', '.join(sorted(asked))} answers "
-                "as a current Quorate node"
+                f"the worker cannot reach the cluster: none of {', '.join(sorted(candidates))} "
+                "answers as a current Quorate node"
             )
         # This node knows no leader, but may have become the leader when the worker connects.
         return Route(reachable, reachable)
 
     def missed(self, leader: str) -> None:
         """Marks the leader's advertised address as unreachable for a while."""
-        self._out_of_reach[leader] = time.monotonic() + OUT_OF_REACH_SECONDS
+        self._unreachable_until[leader] = time.monotonic() + OUT_OF_REACH_SECONDS
 
-    def _is_out_of_reach(self, leader: str) -> bool:
-        return time.monotonic() < self._out_of_reach.get(leader, 0.0)
+    def _is_unreachable(self, leader: str) -> bool:
+        return time.monotonic() < self._unreachable_until.get(leader, 0.0)
 
     async def is_within_reach(self, leader: str) -> bool:
         """Returns whether the leader is reachable again. It is probed at most every
         OUT_OF_REACH_SECONDS."""
-        if self._is_out_of_reach(leader):
+        if self._is_unreachable(leader):
             return False
         try:
-            await self._view(leader, SECOND_OPINION_SECONDS)
+            await self._fetch_cluster_view(leader, SECOND_OPINION_SECONDS)
         except (KeyRefused, aiohttp.ClientError, TimeoutError, OSError, ValueError):
             self.missed(leader)
             return False
@@ -445,11 +453,11 @@ class LeaderFinder:
 
     async def another_leads(self, url: str) -> bool:
         """Asks one other node whether a node other than `url` leads, and if so sets `hint`."""
-        others = [node for node in self._in_turn() if node.rstrip("/") != url]
+        others = [node for node in self._nodes_by_preference() if node.rstrip("/") != url]
         if not others:
             return False
         try:
-            leader = await self._ask(others[0], SECOND_OPINION_SECONDS)
+            leader = await self._ask_for_leader(others[0], SECOND_OPINION_SECONDS)
         except (KeyRefused, aiohttp.ClientError, TimeoutError, OSError, ValueError):
             return False
         if leader is None or leader == url:
@@ -457,17 +465,17 @@ class LeaderFinder:
         self.hint = leader
         return True
 
-    def _in_turn(self) -> list[str]:
+    def _nodes_by_preference(self) -> list[str]:
         """Returns all known nodes, with those that are likely to answer first."""
         now = time.monotonic()
-        named = [url for _, url in self.addresses.unproven(now)]
-        nodes = [*self.addresses.nodes, *named]
+        unproven_urls = [url for _, url in self.addresses.unproven(now)]
+        nodes = [*self.addresses.nodes, *unproven_urls]
         random.shuffle(nodes)
         return self.addresses.in_turn(now, nodes)
 
-    async def _ask(self, node: str, seconds: float) -> str | None:
+    async def _ask_for_leader(self, node: str, seconds: float) -> str | None:
         try:
-            view = await self._view(node, seconds)
+            view = await self._fetch_cluster_view(node, seconds)
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
             self.addresses.record_failure(node, time.monotonic(), is_silent=True)
             raise
@@ -477,14 +485,14 @@ class LeaderFinder:
             leader = leader.get("http")
         if not isinstance(leader, str) or not leader:
             return None
-        if not self._learn(view, node):
+        if not self._update_members(view, node):
             raise ValueError(
                 f"the worker does not connect through {node}, because that node belongs to a "
                 "former primary region that a failover has replaced"
             )
         return (leader if "://" in leader else f"http://{leader}").rstrip("/")
 
-    async def _view(self, node: str, seconds: float) -> dict[str, Any]:
+    async def _fetch_cluster_view(self, node: str, seconds: float) -> dict[str, Any]:
         assert self.session is not None
         timeout = aiohttp.ClientTimeout(total=seconds)
         async with self.session.get(f"{node}/v1/cluster", timeout=timeout) as answer:
@@ -495,7 +503,7 @@ class LeaderFinder:
             raise ValueError(f"{node} is not a Quorate node")
         return view
 
-    def _learn(self, view: dict[str, Any], node: str) -> bool:
+    def _update_members(self, view: dict[str, Any], node: str) -> bool:
         """Updates the member addresses from the view of a node that knows a leader. Returns False
         if the node's generation is outdated, and it is not a member of the current one."""
         members = view.get("members")

@@ -41,8 +41,8 @@ def release_labels(release: str | None) -> dict[str, str]:
             f"{release!r} is reserved and cannot be a worker's release: write a commit or a "
             "version, such as 4f2c"
         )
-    own = own_release() if release is None else release
-    return {RELEASE: require_release(own)} if own else {}
+    effective_release = own_release() if release is None else release
+    return {RELEASE: require_release(effective_release)} if effective_release else {}
 
 
 def price_labels(
@@ -64,7 +64,7 @@ def price_labels(
         if text is not None
     }
     if off_peak is not None:
-        if _hours(off_peak) is None:
+        if _parse_hours(off_peak) is None:
             raise ValueError(
                 f"off-peak hours {off_peak!r}: write a start and an end time, such as 22:00-06:00"
             )
@@ -101,12 +101,12 @@ def _require_discount(price: str | None, regular: str, preemptible: bool, off_pe
 
 def labels_now(labels: dict[str, str]) -> dict[str, str]:
     """Returns the current labels. Outside the off-peak hours, the price is the regular price."""
-    hours = _hours(labels[OFF_PEAK]) if OFF_PEAK in labels else None
+    hours = _parse_hours(labels[OFF_PEAK]) if OFF_PEAK in labels else None
     if hours is None or REGULAR_PRICE not in labels:
         return labels
     (start, end), now = hours, time_of_day()
-    is_cheap = start <= now < end if start < end else not end <= now < start
-    return labels if is_cheap else labels | {PRICE: labels[REGULAR_PRICE]}
+    is_off_peak = start <= now < end if start < end else not end <= now < start
+    return labels if is_off_peak else labels | {PRICE: labels[REGULAR_PRICE]}
 
 
 def time_of_day() -> time:
@@ -114,7 +114,7 @@ def time_of_day() -> time:
     return datetime.now().astimezone().time()
 
 
-def _hours(text: str) -> tuple[time, time] | None:
+def _parse_hours(text: str) -> tuple[time, time] | None:
     """Parses a range such as 22:00-06:00. Returns None if it is invalid."""
     if _HOURS.fullmatch(text) is None:
         return None

@@ -18,7 +18,7 @@ from cluster.actors.proposals.proposer import ENTRIES_IN_FLIGHT_MAX, IN_FLIGHT_W
 from cluster.actors.proposals.result_waiters import Waiters
 from cluster.actors.proposals.submission_merging import SubmissionBatcher
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.workers.failure_detector import Detector
+from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.consensus import ConsensusConfig, Role
@@ -108,7 +108,7 @@ class Rig:
             self.raft, self.proposer, self.registry, self.ready, self.dispatcher
         )
         self.submissions = SubmissionBatcher(self.proposer, self.immediate)
-        self.detector = Detector(self.raft, self.proposer, self.registry, self.clock, TTL_MS)
+        self.detector = FailureDetector(self.raft, self.proposer, self.registry, self.clock, TTL_MS)
         self.given_up: list[str] = []
         self.duties = Supervisor([], self.given_up.append)
 

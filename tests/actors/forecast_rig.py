@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
-from cluster.history.hourly_and_daily_totals import DAY_MS, EncodedTotals, Key, Total, spread_of
-from cluster.insight.forecast.arrival_prediction import HOUR, STEP_MS
+from cluster.history.hourly_and_daily_totals import DAY_MS, EncodedTotals, Key, Total, histogram_of
+from cluster.insight.forecast.arrival_prediction import STEP_MS, STEPS_PER_HOUR
 from cluster.insight.forecast.forked_forecast_runner import HistoryInput
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
@@ -30,9 +30,11 @@ LANES = (("mail", "send"), ("api", "send"), ("shut", "send"), ("etl", "send"), (
 def stored(start_ms: int, jobs: int, queue: str = "mail", waited_ms: int = 0) -> EncodedTotals:
     """An hour of the history in which so many jobs of a minute ended. They came evenly, or if they
     waited, at its beginning less that time."""
-    total = Total(jobs, jobs, jobs * RUN_MS, jobs * waited_ms, RUN_MS, spread_of([RUN_MS] * jobs))
+    total = Total(
+        jobs, jobs, jobs * RUN_MS, jobs * waited_ms, RUN_MS, histogram_of([RUN_MS] * jobs)
+    )
     first = (start_ms - waited_ms) // STEP_MS
-    steps = range(first, first + (1 if waited_ms else HOUR))
+    steps = range(first, first + (1 if waited_ms else STEPS_PER_HOUR))
     total.due = {step: jobs // len(steps) for step in steps}
     total.due[first] += jobs % len(steps)
     key = Key("task", queue, "send", "completed")

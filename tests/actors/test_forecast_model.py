@@ -38,7 +38,7 @@ def kind(queue: str = "mail", *runs_s: float, **more: Any) -> Kind:
 def course(kinds: list[Kind], jobs: list[int], slots: int = 40, **more: Any) -> Answer:
     lots = [JobCohort(number, count, -1.0 - number) for number, count in enumerate(jobs)]
     given: dict[str, Any] = {"limits": [], "running": [], "parts": [], "shares": [], **more}
-    return run(ModelInput(12 * HOUR_MS, kinds, [Pool("all", slots)], lots=lots, **given))
+    return run(ModelInput(12 * HOUR_MS, kinds, [Pool("all", slots)], cohorts=lots, **given))
 
 
 def hours(answer: Answer, queue: str = "mail") -> float:
@@ -68,7 +68,7 @@ def test_limits_hold_jobs_while_slots_are_free() -> None:
     answer = course([few, slow], [3_000, 3_000], limits=limits)
     assert hours(answer, "0") == pytest.approx(2.78, 0.02)
     assert hours(answer, "1") == pytest.approx(5.0, 0.02)
-    assert answer.queues["0"].held["queue_limit"]
+    assert answer.queues["0"].gate_counts["queue_limit"]
 
 
 def test_a_start_that_is_late_for_want_of_a_slot_is_lost_to_a_strict_rate() -> None:

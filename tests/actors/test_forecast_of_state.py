@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, PAST, RUN_MS, jobs, state_of, stored, tell
 
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, spread_of
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, histogram_of
 from cluster.insight.forecast import run_simulation as telling
-from cluster.insight.forecast.arrival_prediction import HOUR
+from cluster.insight.forecast.arrival_prediction import STEPS_PER_HOUR
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.key_and_lock_grouping import KEYS_MAX
@@ -129,12 +129,12 @@ def test_only_what_comes_every_day_is_expected() -> None:
         days += [stored(NOW_MS + (4 - 24 * day) * HOUR_MS, once)] if once else []
     usual = RunStatistics(days, [], NOW_MS)
     arrivals, lane = usual.arrivals, ("mail", "send")
-    expected = [arrivals.expected(lane, arrivals.now + step) for step in range(6 * HOUR)]
-    assert arrivals.knows_day
+    expected = [arrivals.expected(lane, arrivals.now + step) for step in range(6 * STEPS_PER_HOUR)]
+    assert arrivals.has_full_day
     assert sum(expected) == pytest.approx(120)
-    assert expected[2 * HOUR : 3 * HOUR] == [20] * HOUR
+    assert expected[2 * STEPS_PER_HOUR : 3 * STEPS_PER_HOUR] == [20] * STEPS_PER_HOUR
     assert usual.recent_statistics("mail", "send").runs_ms[0] == pytest.approx(RUN_MS, rel=0.01)
-    assert not RunStatistics([], [], NOW_MS).arrivals.knows_day
+    assert not RunStatistics([], [], NOW_MS).arrivals.has_full_day
 
 
 def test_a_burst_comes_at_its_time_and_only_once() -> None:
@@ -144,12 +144,12 @@ def test_a_burst_comes_at_its_time_and_only_once() -> None:
             waited_ms = (hour - 2) * HOUR_MS + 1
             days.append(stored(NOW_MS + (hour - 24 * day) * HOUR_MS + 1, 100, "mail", waited_ms))
     before = RunStatistics(days, [], NOW_MS).arrivals
-    burst = before.now + 2 * HOUR
+    burst = before.now + 2 * STEPS_PER_HOUR
     assert (before.expected(lane, burst), before.is_burst(lane, burst)) == (200, True)
     assert before.early_burst(lane) == 0
     # Today they came half an hour earlier.
     amid = RunStatistics(days, [], NOW_MS + 2 * HOUR_MS - HOUR_MS // 4).arrivals
-    amid.add(lane, {burst - HOUR // 2: 200})
+    amid.add(lane, {burst - STEPS_PER_HOUR // 2: 200})
     assert amid.early_burst(lane) == pytest.approx(200, abs=10)
 
 
@@ -178,7 +178,7 @@ def test_a_task_that_never_ran_matters_only_to_what_ends_after_its_start() -> No
 def test_a_time_that_rests_on_few_runs_says_so(ran: int, long: int, said: list[str]) -> None:
     """The more their times differ, the more it takes."""
     took_ms = [30 * RUN_MS] * long + [RUN_MS] * (ran - long)
-    total = Total(ran, ran, sum(took_ms), 0, max(took_ms), spread_of(took_ms))
+    total = Total(ran, ran, sum(took_ms), 0, max(took_ms), histogram_of(took_ms))
     day = stored(NOW_MS - DAY_MS, ran)._replace(numbers=msgspec.msgpack.encode(total))
     state, past = state_of(jobs("mail", 360)), PAST._replace(days=[day])
     (mail,) = forecast(state, past, NOW_MS, ForecastParameters(12 * HOUR_MS)).queues

@@ -9,20 +9,24 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, stored
 
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, spread_of
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, histogram_of
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.sqlite_store import Store
 from cluster.insight.forecast import child_job_discovery as offspring
 from cluster.insight.forecast.child_job_discovery import live_runs, parent_id_of
 from cluster.insight.forecast.child_job_wait_model import (
-    IF_IT_WAITS,
-    NEVER,
-    UNLINKED_CHILDREN,
-    UNREAD,
+    ASSUMED_WAIT_NOTE,
+    NEVER_COMPLETED_NOTE,
+    UNLINKED_CHILDREN_NOTE,
+    UNREAD_NOTE,
 )
-from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast, read_past
+from cluster.insight.forecast.forked_forecast_runner import (
+    ForecastParameters,
+    forecast,
+    read_history_input,
+)
 from cluster.insight.forecast.run_simulation import RunResult
-from cluster.insight.forecast.worker_pools import ANYBODY, RequestedSize, Viewer
+from cluster.insight.forecast.worker_pools import UNRESTRICTED_VIEWER, RequestedSize, Viewer
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,
@@ -89,14 +93,16 @@ class Nights:
             self.work()
             self.end(then_ms)
 
-    def told(self, workers: int = 1, viewer: Viewer = ANYBODY) -> RunResult:
+    def told(self, workers: int = 1, viewer: Viewer = UNRESTRICTED_VIEWER) -> RunResult:
         days = []
         for queue, run_ms in (("night", 8_000), ("parts", PART_MS)):
-            total = Total(200, 200, 200 * run_ms, 0, run_ms, spread_of([run_ms] * 200))
+            total = Total(200, 200, 200 * run_ms, 0, run_ms, histogram_of([run_ms] * 200))
             day = stored(NOW_MS - DAY_MS, 200, queue)
             days.append(day._replace(numbers=msgspec.msgpack.encode(total)))
-        past = read_past(self.store, self.now_ms, live_runs(self.state))._replace(days=days)
-        wanted = () if viewer.sees else (RequestedSize("", workers),)
+        past = read_history_input(self.store, self.now_ms, live_runs(self.state))._replace(
+            days=days
+        )
+        wanted = () if viewer.visible_queues else (RequestedSize("", workers),)
         question = ForecastParameters(12 * HOUR_MS, wanted, viewer=viewer)
         runs = forecast(self.state, past, self.now_ms, question).runs
         return next(each for each in runs if each.what == "schedule")
@@ -185,7 +191,7 @@ def test_jobs_that_come_one_after_the_other_gain_nothing_by_slots(nights: Nights
 
 def test_a_function_waits_for_what_it_calls(nights: Nights) -> None:
     def called(nights: Nights) -> None:
-        spec = JobSpec("send", "parts", tags=(f"{offspring.CALLED}{nights.run}",))
+        spec = JobSpec("send", "parts", tags=(f"{offspring.CALLER_TAG}{nights.run}",))
         nights.tell(SubmitJobs([JobGroup(spec, [b"1"] * 240)]))
 
     nights.ran(called, then_ms=60_000)
@@ -198,14 +204,14 @@ def test_a_run_that_went_on_long_after_its_jobs_may_not_wait_for_them(nights: Ni
     nights.ran(keyed, then_ms=60_000)
     run = nights.told()
     assert took_s(run) == pytest.approx(300, abs=10)
-    assert (run.in_time, run.guesses) == (None, [IF_IT_WAITS])
+    assert (run.in_time, run.guesses) == (None, [ASSUMED_WAIT_NOTE])
     assert nights.told(30).in_time
 
 
 def test_jobs_without_its_key_that_end_with_it_leave_it_open(nights: Nights) -> None:
     nights.ran(keyless)
     run = nights.told()
-    assert (run.in_time, run.guesses) == (None, [UNLINKED_CHILDREN])
+    assert (run.in_time, run.guesses) == (None, [UNLINKED_CHILDREN_NOTE])
 
 
 @pytest.mark.parametrize("is_deeper", [False, True])
@@ -216,7 +222,7 @@ def test_beside_its_own_jobs_only_theirs_are_in_doubt(nights: Nights, is_deeper:
         nights.tell(SubmitJobs([JobGroup(PART, [b"1"], unique_keys=keys)]))
 
     nights.ran(both)
-    assert nights.told().guesses == [UNLINKED_CHILDREN] * is_deeper
+    assert nights.told().guesses == [UNLINKED_CHILDREN_NOTE] * is_deeper
 
 
 def test_jobs_that_come_anyway_are_none_of_its_business(nights: Nights) -> None:
@@ -236,13 +242,13 @@ def test_runs_that_there_was_no_time_for_say_so(
 ) -> None:
     nights.ran(keyed)
     monkeypatch.setattr(offspring, "READ_S", -1.0)
-    assert nights.told().guesses == [UNREAD]
+    assert nights.told().guesses == [UNREAD_NOTE]
 
 
 def test_runs_that_never_completed_do_not_tell_how_long_one_takes(nights: Nights) -> None:
     nights.tell(TriggerSchedule("night"))
     nights.tell(after_ms=HOUR_MS)
-    assert nights.told().guesses == [NEVER]
+    assert nights.told().guesses == [NEVER_COMPLETED_NOTE]
 
 
 def test_who_sees_only_the_queue_of_the_run_is_told_its_end(nights: Nights) -> None:

@@ -35,14 +35,17 @@ def days(*evenings: int) -> list[WorkerCount]:
 
 
 def test_workers_come_and_go_as_on_the_last_two_days() -> None:
-    shift = PoolSizePredictor(days(1, 1), NOW_MS).of(ALL, 2, DAY_MS)
+    shift = PoolSizePredictor(days(1, 1), NOW_MS).predict(ALL, 2, DAY_MS)
     assert shift == (((6 * HOUR_MS, 1), (18 * HOUR_MS, 2)), None)
     # Today twice as many are there, and so it is taken to stay.
-    assert PoolSizePredictor(days(1, 1), NOW_MS).of(ALL, 4, 12 * HOUR_MS).changes == (
+    assert PoolSizePredictor(days(1, 1), NOW_MS).predict(ALL, 4, 12 * HOUR_MS).changes == (
         (6 * HOUR_MS, 2),
     )
-    assert PoolSizePredictor(days(0, 1), NOW_MS).of(ALL, 2, 12 * HOUR_MS).doubt_ms == 6 * HOUR_MS
-    assert PoolSizePredictor(days(0, 1)[-2:], NOW_MS).of(ALL, 2, 12 * HOUR_MS) == ((), None)
+    assert (
+        PoolSizePredictor(days(0, 1), NOW_MS).predict(ALL, 2, 12 * HOUR_MS).uncertain_from_ms
+        == 6 * HOUR_MS
+    )
+    assert PoolSizePredictor(days(0, 1)[-2:], NOW_MS).predict(ALL, 2, 12 * HOUR_MS) == ((), None)
 
 
 def test_what_waits_ends_later_when_workers_go_home() -> None:
@@ -81,10 +84,10 @@ def test_counts_of_workers_are_kept_for_three_days(tmp_path: Path) -> None:
         past.add(day * DAY_MS, {("mail", "sms"): day, ("red.x",): 1} if day != 5 else {})
         with store.lock:
             past.write(store.db)
-        past.written()
+        past.on_committed()
     found = crews.read(store.db)
     assert [each.at_ms // DAY_MS for each in found] == [3, 3, 4, 4, 5, 6, 6, 7, 7]
     assert found[4:6] == [(5 * DAY_MS, (), 0), (6 * DAY_MS, ("mail", "sms"), 6)]
-    crews.forget(store.db, ("red.", "red/"))
+    crews.erase_tenant(store.db, ("red.", "red/"))
     assert {each.queues for each in crews.read(store.db)} == {("mail", "sms"), ()}
     store.close()

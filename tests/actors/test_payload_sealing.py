@@ -7,7 +7,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from cluster.actors.payloads.command_encryption import _SEALS
+from cluster.actors.payloads.command_encryption import _SEAL_METHODS
 from cluster.actors.payloads.encryption_envelopes import Envelopes, decrypt_envelopes
 from cluster.machine.alerts.channels import SetChannel
 from cluster.machine.alerts.table import AcknowledgeIncident, EscalateIncident, MoveIncident
@@ -54,7 +54,7 @@ def test_no_command_carries_what_jobs_say_past_the_encryption() -> None:
         for command in get_args(Command)
         if SAYING.intersection(fields(msgspec.inspect.type_info(command), set()))
     }
-    assert saying - OF_THE_CLUSTER - SEARCHED | OTHERS == set(_SEALS)
+    assert saying - OF_THE_CLUSTER - SEARCHED | OTHERS == set(_SEAL_METHODS)
 
 
 def test_what_the_machine_puts_together_is_json_closed_and_open() -> None:

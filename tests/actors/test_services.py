@@ -66,7 +66,7 @@ async def test_waiting_ends_when_time_is_up_and_leaves_nothing_behind() -> None:
     await rig.lead()
     job_id = await rig.submit(1)
     assert await rig.waiters.finished(job_id, 0.5) is False
-    assert rig.waiters._waiting == {}
+    assert rig.waiters._watchers == {}
 
 
 @virtual

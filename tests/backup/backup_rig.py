@@ -6,10 +6,10 @@ from io import BytesIO
 from pathlib import Path
 
 from cluster.backup import Manifest
-from cluster.backup.log_archive import KeptLog, Target, replay
+from cluster.backup.log_archive import LogArchiveWriter, ReplayTarget, replay
 from cluster.backup.manifest import STATE
-from cluster.backup.tar_format import measure, stream
-from cluster.consensus.members.member_list import first_members
+from cluster.backup.tar_format import size_and_checksum, stream
+from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.snapshots.file import write_content
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
@@ -49,7 +49,7 @@ def replayed(count: int) -> State:
 
 def keep(folder: Path, writer: str, first: int, last: int) -> None:
     """Entries at log indexes 10 times their number, as other entries stand between them."""
-    state, log = State(), KeptLog(folder, writer)
+    state, log = State(), LogArchiveWriter(folder, writer)
     for number, batch in enumerate(batches(last), 1):
         apply(state, batch)
         if number >= first:
@@ -64,19 +64,19 @@ def write_backup(path: Path, state: State, index: int, term: int = 3) -> None:
         cluster=CLUSTER,
         index=index,
         term=term,
-        members=first_members(["127.0.0.1:7001"]),
+        members=initial_members(["127.0.0.1:7001"]),
         chunks=snapshot.dump(state),
     )
     snap.seek(0)
     manifest = Manifest(
         cluster_id=CLUSTER.hex(), node_id="127.0.0.1:7001", release="1", index=index, term=term,
         created_ms=1_000, jobs=len(state.tables.jobs), dead_letters=0, schedules=0,
-        has_history=False, parts={STATE: measure(snap)},
+        has_history=False, parts={STATE: size_and_checksum(snap)},
     )  # fmt: skip
     path.write_bytes(b"".join(stream(manifest, {STATE: snap})))
 
 
-def replayed_to(state: State, index: int, target: Target) -> tuple[int, int]:
+def replayed_to(state: State, index: int, target: ReplayTarget) -> tuple[int, int]:
     """How many entries were applied, and which one was the last."""
     steps = [step.position for step in replay(state, index, target)]
     return len(steps), steps[-1] if steps else index

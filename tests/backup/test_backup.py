@@ -16,7 +16,7 @@ from backup_rig import FLAGS, NODE_A, keep, replayed, write_backup
 from cluster.backup import BackupError, Manifest, open_bundle
 from cluster.backup.__main__ import main
 from cluster.backup.job_history_backup import HistoryRestorer
-from cluster.backup.log_archive import KeptLog
+from cluster.backup.log_archive import LogArchiveWriter
 from cluster.backup.manifest import CHECK, NO_CHECK, STATE, decode_manifest, encode_manifest
 from cluster.backup.restore import detach, load_state
 from cluster.consensus import ConsensusStartError, new_folder
@@ -182,7 +182,7 @@ def test_a_restore_that_was_killed_leaves_nothing_that_starts(tmp_path: Path) ->
 
 
 def test_what_finished_after_the_backup_is_in_the_history(tmp_path: Path) -> None:
-    state, log = replayed(3), KeptLog(tmp_path / "kept")
+    state, log = replayed(3), LogArchiveWriter(tmp_path / "kept")
     write_backup(tmp_path / "b.tar", state, 30)
     batch = Batch(3, 4_000, [CompleteJobs(1, [1], [1], [b"42"])])
     apply(state, batch)

@@ -13,7 +13,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 from cluster.backup import BackupError
 from cluster.backup.__main__ import main
 from cluster.backup.layout_and_retention import OWNER_FILE, BackupFolder
-from cluster.backup.object_store import Copies, Store
+from cluster.backup.object_store import BackupUploader, Store
 
 
 class Buckets(MemoryFileSystem):  # type: ignore[misc]
@@ -78,7 +78,7 @@ def shelf_with_a_backup(folder: Path) -> BackupFolder:
 def test_what_is_sent_into_a_bucket_needs_no_folder(tmp_path: Path) -> None:
     store = Store("bucket://right/quorate/c1")
     store.put_mark(b"{}")
-    Copies(store).send(shelf_with_a_backup(tmp_path).folder)
+    BackupUploader(store).send(shelf_with_a_backup(tmp_path).folder)
     assert store.mark() == b"{}"
     assert sorted(store.sizes()) == [f"full-{5:020d}-{5000:014d}.tar", OWNER_FILE]
     assert Buckets.made == []
@@ -91,7 +91,7 @@ def test_a_misspelt_bucket_is_named_and_never_made(
     assert (store.mark(), store.sizes()) == (None, {})
     for write in (
         lambda: store.put_mark(b"{}"),
-        lambda: Copies(store).send(shelf_with_a_backup(tmp_path).folder),
+        lambda: BackupUploader(store).send(shelf_with_a_backup(tmp_path).folder),
     ):
         with pytest.raises(BackupError, match="there is no bucket 'wrong'"):
             write()

@@ -9,7 +9,7 @@ from backup_rig import NODE_A, NODE_B, batches, keep, replayed
 
 from cluster.backup import BackupError
 from cluster.backup import log_archive as kept_log
-from cluster.backup.log_archive import Target, follows, replay
+from cluster.backup.log_archive import ReplayTarget, directly_follows, replay
 from cluster.machine.commands import Batch, encode_batch
 from cluster.machine.state import State
 
@@ -31,8 +31,8 @@ def test_a_restore_does_not_end_before_a_gap_when_its_moment_lies_in_it(
     keep(tmp_path, NODE_A, 1, 3)
     keep(tmp_path, NODE_B, 7, 9)
     with pytest.raises(BackupError, match=r"lacks entries between 30 and 70.*restore to index 30"):
-        list(replay(replayed(2), 20, Target(tmp_path, **target)))
-    assert [step.position for step in replay(replayed(2), 20, Target(tmp_path, 30))] == [30]
+        list(replay(replayed(2), 20, ReplayTarget(tmp_path, **target)))
+    assert [step.position for step in replay(replayed(2), 20, ReplayTarget(tmp_path, 30))] == [30]
 
 
 @pytest.mark.parametrize("target", [{"index": 35}, {"at_ms": 3_999}], ids=str)
@@ -42,7 +42,7 @@ def test_entries_that_are_none_of_the_machine_are_no_gap(
     """Elections have numbers in the log, too: 31 to 39 are such. The state stays as it is."""
     keep(tmp_path, NODE_A, 1, 9)
     state = replayed(2)
-    assert [step.position for step in replay(state, 20, Target(tmp_path, **target))] == [30]
+    assert [step.position for step in replay(state, 20, ReplayTarget(tmp_path, **target))] == [30]
     assert state.digest == replayed(3).digest
 
 
@@ -54,4 +54,4 @@ def test_an_entry_that_cannot_be_tried_is_no_gap(
 
     monkeypatch.setattr(kept_log, "apply", fail)
     with pytest.raises(BackupError, match=r"could not be checked .*: .*no room"):
-        follows(replayed(2), encode_batch(batches(3)[-1]), 0)
+        directly_follows(replayed(2), encode_batch(batches(3)[-1]), 0)

@@ -12,8 +12,8 @@ from backup_rig import CLUSTER, FLAGS, NODE_A, NODE_B, keep, replayed, write_bac
 
 from cluster.backup.__main__ import main
 from cluster.backup.layout_and_retention import BackupFolder
-from cluster.backup.log_archive import kept_files
-from cluster.backup.object_store import Copies, Store
+from cluster.backup.log_archive import archived_log_files
+from cluster.backup.object_store import BackupUploader, Store
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def backup_folder(tmp_path: Path) -> BackupFolder:
 
 
 def lose_the_end(backup_folder: BackupFolder) -> None:
-    kept_files(backup_folder.folder)[-1].path.unlink()
+    archived_log_files(backup_folder.folder)[-1].path.unlink()
 
 
 def restored(*arguments: object, data: Path) -> int:
@@ -147,7 +147,7 @@ def test_verify_notices_a_log_that_ends_before_the_newest_backup(
 @pytest.fixture
 def address(backup_folder: BackupFolder) -> Iterator[str]:
     address = f"memory://bucket/{CLUSTER.hex()}"
-    Copies(Store(address)).send(backup_folder.folder)
+    BackupUploader(Store(address)).send(backup_folder.folder)
     yield address
     fsspec.filesystem("memory").store.clear()
 
@@ -171,7 +171,7 @@ def test_log_files_that_people_renamed_or_compressed_are_read(
 ) -> None:
     import gzip
 
-    last = kept_files(backup_folder.folder)[-1].path
+    last = archived_log_files(backup_folder.folder)[-1].path
     data = last.read_bytes()
     last.with_name(name.format(last.stem)).write_bytes(
         gzip.compress(data) if name.endswith("gz") else data

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backup.log_archive import KeptLog, Target, replay
+from cluster.backup.log_archive import LogArchiveWriter, ReplayTarget, replay
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, JobGroup, SetTimeBack, SubmitJobs, encode_batch
 from cluster.machine.shared_value_types import JobSpec
@@ -21,10 +21,10 @@ AGAIN = [Batch(3, now_ms, [JOB], 1) for now_ms in (5_000, 6_000, 8_000, 7_900)]
 
 @pytest.mark.parametrize(("at_ms", "last"), [(1_500, 1), (3_000, 2), (5_500, 5), (7_950, 6)])
 def test_a_moment_after_time_was_set_back_is_reached(at_ms: int, last: int, tmp_path: Path) -> None:
-    state, log = State(), KeptLog(tmp_path)
+    state, log = State(), LogArchiveWriter(tmp_path)
     for index, batch in enumerate([*RIGHT, *WRONG, *AGAIN], 1):
         apply(state, batch)
         log.append([(index, state.digest, encode_batch(batch))])
     log.close()
-    steps = [step.position for step in replay(State(), 0, Target(tmp_path, at_ms=at_ms))]
+    steps = [step.position for step in replay(State(), 0, ReplayTarget(tmp_path, at_ms=at_ms))]
     assert steps[-1] == last

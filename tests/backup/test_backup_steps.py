@@ -13,9 +13,9 @@ from backup_rig import FLAGS, write_backup
 
 from cluster.backup import open_bundle
 from cluster.backup.__main__ import main
-from cluster.backup.log_archive import KeptLog
+from cluster.backup.log_archive import LogArchiveWriter
 from cluster.backup.manifest import STATE
-from cluster.backup.node_interface import Source
+from cluster.backup.node_interface import BackupSource
 from cluster.backup.take_backup import take, write_file
 from cluster.clock import ManualClock
 from cluster.history import History
@@ -48,12 +48,12 @@ async def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         AdvanceFunctions(1, [Save(i, 1, 1, Record(b'"plan"', 0, b"%d" % i)) for i in JOBS]),
     ]
     apply(state, c.Batch(3, 1_000, commands))
-    log = KeptLog(tmp_path / "kept")
+    log = LogArchiveWriter(tmp_path / "kept")
     for index, batch in enumerate([completion(1, 2), completion(3), completion(4)], 2):
         _, effects = apply(state, batch)
         log.append([(index, state.digest, c.encode_batch(batch))])
         if index < 4:
-            history.functions.add(effects.functions_ended, state.now_ms)
+            history.step_journals.add(effects.functions_ended, state.now_ms)
             history.add(index, effects.jobs_finished)
         if index == 2:
             write_backup(tmp_path / "bare.tar", state, index)
@@ -62,7 +62,7 @@ async def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (tmp_path / "snap").write_bytes(file.read())
     newest = SimpleNamespace(path=tmp_path / "snap")
     consensus = SimpleNamespace(snapshot_now=AsyncMock(), newest_snapshot=newest)
-    source = Source(cast(Any, consensus), history, "n", "1", tmp_path)
+    source = BackupSource(cast(Any, consensus), history, "n", "1", tmp_path)
     write_file(await take(source, state, 2_000, with_history=True), tmp_path / "b.tar")
     await history.close()
     return tmp_path
@@ -72,7 +72,7 @@ def restored_steps(folder: Path, *flags: str) -> list[bytes]:
     data = folder / "data"
     assert main(["restore", str(folder / "b.tar"), *flags, "--", *FLAGS, "--data", str(data)]) == 0
     with closing(Store(data / "history.sqlite")) as store:
-        found = filter(None, map(store.function, JOBS))
+        found = filter(None, map(store.step_journal, JOBS))
         return [function.records[0].value for function in found]
 
 

@@ -17,10 +17,10 @@ from fsspec.implementations.memory import MemoryFileSystem
 from cluster.backup import BackupError
 from cluster.backup import object_store as store_module
 from cluster.backup.__main__ import main
-from cluster.backup.atomic_files import part_name, replace_file
+from cluster.backup.atomic_files import replace_file, temporary_name
 from cluster.backup.layout_and_retention import OWNER_FILE, BackupFolder
-from cluster.backup.log_archive import KeptLog, read_entries
-from cluster.backup.object_store import Copies, Store, fetched_log, local_copy
+from cluster.backup.log_archive import LogArchiveWriter, read_entries
+from cluster.backup.object_store import BackupUploader, Store, fetched_log, local_copy
 
 ADDRESS = "memory://bucket/c1"
 
@@ -36,7 +36,7 @@ def full(backup_folder: BackupFolder, index: int) -> None:
     backup_folder.path_for(index, index * 1000).write_bytes(b"whole %d" % index)
 
 
-def keep(log: KeptLog, *indexes: int) -> None:
+def keep(log: LogArchiveWriter, *indexes: int) -> None:
     log.append([(index, 7, b"entry") for index in indexes])
 
 
@@ -49,8 +49,8 @@ def firsts(names: Iterable[str]) -> list[str]:
 def test_what_is_new_is_sent_once(store: Store, tmp_path: Path) -> None:
     backup_folder, log, copies = (
         BackupFolder(tmp_path, "c1"),
-        KeptLog(tmp_path / "c1"),
-        Copies(store),
+        LogArchiveWriter(tmp_path / "c1"),
+        BackupUploader(store),
     )
     full(backup_folder, 5)
     keep(log, 6, 7)
@@ -67,8 +67,8 @@ def test_a_file_that_has_grown_and_an_object_that_was_cut_off_are_sent_again(
 ) -> None:
     backup_folder, log, copies = (
         BackupFolder(tmp_path, "c1"),
-        KeptLog(tmp_path / "c1"),
-        Copies(store),
+        LogArchiveWriter(tmp_path / "c1"),
+        BackupUploader(store),
     )
     full(backup_folder, 5)
     keep(log, 6)
@@ -82,19 +82,19 @@ def test_a_file_that_has_grown_and_an_object_that_was_cut_off_are_sent_again(
 
 
 def test_a_life_after_another_sends_what_was_left_behind(store: Store, tmp_path: Path) -> None:
-    keep(KeptLog(tmp_path), 1, 2)
-    keep(KeptLog(tmp_path), 2, 3)
-    Copies(store).send(tmp_path)
+    keep(LogArchiveWriter(tmp_path), 1, 2)
+    keep(LogArchiveWriter(tmp_path), 2, 3)
+    BackupUploader(store).send(tmp_path)
     assert firsts(store.sizes()) == ["1-2", "2-3"]
 
 
 def test_old_ones_leave_the_store_and_the_folder_with_the_log_that_only_they_need(
     store: Store, tmp_path: Path
 ) -> None:
-    backup_folder, copies = BackupFolder(tmp_path, "c1"), Copies(store)
+    backup_folder, copies = BackupFolder(tmp_path, "c1"), BackupUploader(store)
     for index in (10, 20, 30):
         full(backup_folder, index)
-        log = KeptLog(backup_folder.folder)
+        log = LogArchiveWriter(backup_folder.folder)
         keep(log, index - 1, index)
         keep(log, index + 1)
         log.close()
@@ -114,7 +114,7 @@ def test_nobody_else_reads_what_is_in_a_folder_or_goes_to_another(tmp_path: Path
     backup_folder.folder.mkdir()
     path = backup_folder.path_for(5, 5000)
     replace_file(path, [b"whole 5"])
-    Copies(Store(f"file://{tmp_path}/there")).send(backup_folder.folder)
+    BackupUploader(Store(f"file://{tmp_path}/there")).send(backup_folder.folder)
     (copy,) = (tmp_path / "there").iterdir()
     assert copy.read_bytes() == path.read_bytes() == b"whole 5"
     assert [stat.S_IMODE(each.stat().st_mode) for each in (path, copy)] == [0o600, 0o600]
@@ -206,9 +206,9 @@ def test_half_an_upload_is_no_backup(
     full(backup_folder, 5)
     if kind == "file":
         store = Store(f"file://{tmp_path}/there")
-        Copies(store).send(backup_folder.folder)
+        BackupUploader(store).send(backup_folder.folder)
     else:
-        Copies(store).send(backup_folder.folder)
+        BackupUploader(store).send(backup_folder.folder)
         monkeypatch.setattr(fsspec, "url_to_fs", lambda *_, **__: (Sftp(), "/bucket/c1"))
         store = Store(ADDRESS)
     full(backup_folder, 6)
@@ -216,13 +216,13 @@ def test_half_an_upload_is_no_backup(
     resource.setrlimit(resource.RLIMIT_FSIZE, (3, limits[1]))  # as a disk that is full
     try:
         with pytest.raises(OSError):
-            Copies(store).send(backup_folder.folder)
+            BackupUploader(store).send(backup_folder.folder)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    Copies(store).prune(backup_folder.folder, 1, leads=True)
+    BackupUploader(store).prune(backup_folder.folder, 1, leads=True)
     assert "5-5000.tar" in firsts(store.sizes())
-    Copies(store).send(backup_folder.folder)
-    Copies(store).prune(backup_folder.folder, 1, leads=True)
+    BackupUploader(store).send(backup_folder.folder)
+    BackupUploader(store).prune(backup_folder.folder, 1, leads=True)
     assert firsts(store.sizes()) == ["6-6000.tar"]
 
 
@@ -230,8 +230,8 @@ def test_a_backup_that_is_finished_meanwhile_breaks_no_sending(
     store: Store, tmp_path: Path
 ) -> None:
     full(BackupFolder(tmp_path, "c1"), 5)
-    (tmp_path / "c1" / part_name("full-6.tar")).symlink_to("moved")  # listed, and gone
-    Copies(store).send(tmp_path / "c1")
+    (tmp_path / "c1" / temporary_name("full-6.tar")).symlink_to("moved")  # listed, and gone
+    BackupUploader(store).send(tmp_path / "c1")
     assert firsts(store.sizes()) == ["5-5000.tar"]
 
 
@@ -256,7 +256,7 @@ def test_what_another_node_clears_away_meanwhile_breaks_no_sending(
 
     monkeypatch.setattr(store_module, "last_index", meanwhile)
     monkeypatch.setattr(store, "put", put_slowly)
-    copies = Copies(store)
+    copies = BackupUploader(store)
     copies.send(backup_folder.folder)
     assert [int(name.split("-")[1]) for name in sorted(store.sizes())] == [5, 7]
     assert copies.sent_total == 2
@@ -266,16 +266,16 @@ def test_what_a_killed_upload_left_goes_with_what_is_old(store: Store, tmp_path:
     backup_folder = BackupFolder(tmp_path, "c1")
     full(backup_folder, 6)
     for index in (5, 7):
-        left = part_name(backup_folder.path_for(index, index * 1000).name)
+        left = temporary_name(backup_folder.path_for(index, index * 1000).name)
         fsspec.filesystem("memory").pipe_file(f"/bucket/c1/{left}", b"who")
-    Copies(store).send(backup_folder.folder)
-    Copies(store).prune(backup_folder.folder, 1, leads=True)
+    BackupUploader(store).send(backup_folder.folder)
+    BackupUploader(store).prune(backup_folder.folder, 1, leads=True)
     assert [name[:25].lstrip("ful-0") for name in sorted(store.sizes())] == ["6", "7"]
 
 
 def test_too_few_backups_leave_everything(store: Store, tmp_path: Path) -> None:
-    backup_folder, copies = BackupFolder(tmp_path, "c1"), Copies(store)
-    keep(KeptLog(backup_folder.folder), 1)
+    backup_folder, copies = BackupFolder(tmp_path, "c1"), BackupUploader(store)
+    keep(LogArchiveWriter(backup_folder.folder), 1)
     full(backup_folder, 10)
     copies.send(backup_folder.folder)
     copies.prune(backup_folder.folder, 2, leads=True)
@@ -283,12 +283,12 @@ def test_too_few_backups_leave_everything(store: Store, tmp_path: Path) -> None:
 
 
 def test_what_is_fetched_is_what_was_sent(store: Store, tmp_path: Path) -> None:
-    backup_folder, log = BackupFolder(tmp_path, "c1"), KeptLog(tmp_path / "c1")
+    backup_folder, log = BackupFolder(tmp_path, "c1"), LogArchiveWriter(tmp_path / "c1")
     full(backup_folder, 5)
     keep(log, 4, 5)
     log.close()
     keep(log, 6, 7)
-    Copies(store).send(backup_folder.folder)
+    BackupUploader(store).send(backup_folder.folder)
     (name,) = [name for name in store.sizes() if name.startswith("full")]
     there = tmp_path / "there"
     there.mkdir()
@@ -325,8 +325,8 @@ def test_the_folder_of_all_clusters_is_listed_too(
 ) -> None:
     for cluster, index in (("c2", 5), ("c1", 20), ("c1", 10)):
         full(BackupFolder(tmp_path, cluster), index)
-    Copies(store).send(tmp_path / "c1")
-    Copies(Store("memory://bucket/c2")).send(tmp_path / "c2")
+    BackupUploader(store).send(tmp_path / "c1")
+    BackupUploader(Store("memory://bucket/c2")).send(tmp_path / "c2")
     for place in (str(tmp_path), "memory://bucket", "memory://bucket/"):
         assert main(["list", place]) == 0
         told = json.loads(capsys.readouterr().out)

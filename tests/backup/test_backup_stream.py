@@ -9,7 +9,7 @@ import pytest
 
 from cluster.backup import BackupError, Manifest, open_bundle
 from cluster.backup.manifest import HISTORY, STATE
-from cluster.backup.tar_format import END, measure, stream
+from cluster.backup.tar_format import END_OF_ARCHIVE, size_and_checksum, stream
 
 
 def pieces(sizes: dict[str, int]) -> list[bytes]:
@@ -17,7 +17,7 @@ def pieces(sizes: dict[str, int]) -> list[bytes]:
     manifest = Manifest(
         cluster_id="c", node_id="n", release="1", index=1, term=1, created_ms=1_000, jobs=0,
         dead_letters=0, schedules=0, has_history=HISTORY in sizes,
-        parts={name: measure(file) for name, file in files.items()},
+        parts={name: size_and_checksum(file) for name, file in files.items()},
     )  # fmt: skip
     return list(stream(manifest, {**files}))
 
@@ -26,7 +26,7 @@ def pieces(sizes: dict[str, int]) -> list[bytes]:
 def test_no_piece_is_empty_as_that_means_the_end(size: int, tmp_path: Path) -> None:
     found = pieces({STATE: size, HISTORY: size})
     assert all(found)
-    assert found[-1] == END
+    assert found[-1] == END_OF_ARCHIVE
     (tmp_path / "b.tar").write_bytes(b"".join(found))
     with open_bundle(tmp_path / "b.tar") as bundle:
         bundle.check()
@@ -50,7 +50,7 @@ def test_what_an_earlier_release_sent_without_its_end_is_read(
     size: int, is_read: bool, tmp_path: Path
 ) -> None:
     """It ended where there was nothing to pad. A copy that stopped anywhere else is cut off."""
-    (tmp_path / "b.tar").write_bytes(b"".join(pieces({STATE: size}))[: -len(END)])
+    (tmp_path / "b.tar").write_bytes(b"".join(pieces({STATE: size}))[: -len(END_OF_ARCHIVE)])
     with open_bundle(tmp_path / "b.tar") as bundle:
         if is_read:
             bundle.check()

@@ -8,7 +8,7 @@ import pytest
 from backup_rig import NODE_A, batches, keep, replayed, replayed_to
 
 from cluster.backup import BackupError
-from cluster.backup.log_archive import HEAD, KeptLog, Target, kept_files
+from cluster.backup.log_archive import HEAD, LogArchiveWriter, ReplayTarget, archived_log_files
 from cluster.machine.apply import apply
 from cluster.machine.commands import encode_batch
 from cluster.machine.state import State
@@ -22,12 +22,12 @@ def test_an_append_that_lost_power_in_its_middle_is_no_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its sectors reach the disk in any order: whole entries stand behind a hole."""
-    state, log, entries = State(), KeptLog(tmp_path, NODE_A), []
+    state, log, entries = State(), LogArchiveWriter(tmp_path, NODE_A), []
     for number, batch in enumerate(batches(40), 1):
         apply(state, batch)
         entries.append((number, state.digest, encode_batch(batch)))
     log.append(entries[:10])
-    (file,) = kept_files(tmp_path)
+    (file,) = archived_log_files(tmp_path)
     durable = file.path.stat().st_size
     monkeypatch.setattr("os.fdatasync", lose_power)
     with pytest.raises(OSError, match="no more power"):
@@ -37,7 +37,7 @@ def test_an_append_that_lost_power_in_its_middle_is_no_damage(
     assert hole + 512 + HEAD.size < len(content)
     content[hole : hole + 512] = bytes(512)
     file.path.write_bytes(content)
-    count, last = replayed_to(replayed(5), 5, Target(tmp_path))
+    count, last = replayed_to(replayed(5), 5, ReplayTarget(tmp_path))
     assert 10 <= last < 40
     assert count == last - 5
 
@@ -46,9 +46,9 @@ def test_damage_to_what_was_durable_is_told_from_it(tmp_path: Path) -> None:
     """Also in the last append, and if whole sectors are gone."""
     for number in (1, 2):
         keep(tmp_path / f"{number}", NODE_A, 1, 20 * number)
-        (file,) = kept_files(tmp_path / f"{number}")
+        (file,) = archived_log_files(tmp_path / f"{number}")
         content = bytearray(file.path.read_bytes())
         content[1024:1536] = bytes(512)
         file.path.write_bytes(content)
         with pytest.raises(BackupError, match="is damaged after index"):
-            replayed_to(replayed(5), 50, Target(tmp_path / f"{number}"))
+            replayed_to(replayed(5), 50, ReplayTarget(tmp_path / f"{number}"))

@@ -18,7 +18,7 @@ from bench.rows import p10_idle
 from bench.spend import group_of, shares_of
 from bench.turns import middle
 from bench.usage import usage_of
-from cluster.consensus.snapshots.snapshotter import LEADER_SHARE
+from cluster.consensus.snapshots.snapshotter import LEADER_INTERVAL_FACTOR
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 OUTAGE = 300, 20, 5  # jobs, so many at a time, failures that open the breaker
@@ -98,7 +98,7 @@ def test_figures_of_small_runs_do_not_get_into_the_page(
 @pytest.mark.parametrize("jobs", [FULL.submissions, FULL.end_to_end, QUICK.submissions])
 def test_the_leader_begins_a_snapshot_well_before_the_end(jobs: int) -> None:
     _, mb = snapshot_flags(jobs)
-    needed = (int(mb) << 20) * LEADER_SHARE / BYTES_PER_JOB
+    needed = (int(mb) << 20) * LEADER_INTERVAL_FACTOR / BYTES_PER_JOB
     assert 0.4 * jobs < needed < 0.8 * jobs
 
 

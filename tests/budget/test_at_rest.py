@@ -45,7 +45,7 @@ from pathlib import Path
 
 def tell():
     late = sys.modules["quorate.wire.lazy_ca_loading"]
-    read = [] if late._incomplete else [{certificates!r}]
+    read = [] if late._unloaded_contexts else [{certificates!r}]
     errors = getattr(sys.modules.get("aiohttp.web"), "HTTPException", object)
     if errors is not object and len(_get_dump(errors)[2]) > {most}:
         read.append({asked!r})

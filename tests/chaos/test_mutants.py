@@ -106,7 +106,7 @@ async def test_a_replaced_leader_answers_from_its_old_state(is_mutant: bool) -> 
     proof = LeadershipProof(raft, SimpleNamespace(batches_total=0, committed_batch=0))  # type: ignore[arg-type]
     if is_mutant:
         await proof.confirm()
-        assert proof.is_given
+        assert proof.is_proven
     else:
         with pytest.raises(NotLeader):
             await proof.confirm()

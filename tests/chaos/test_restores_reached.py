@@ -10,7 +10,7 @@ from chaos.live.restores.reached import Expected, expected
 from chaos.live.restores.restored import Case, Outcome, read, restore
 from chaos.live.restores.rules import Base
 from chaos.live.restores.witness import Truth, full_name, truth
-from cluster.backup.log_archive import KeptLog
+from cluster.backup.log_archive import LogArchiveWriter
 from cluster.machine.commands import Batch, encode_batch
 from tests.backup.backup_rig import FLAGS, NODE_A, NODE_B, keep, replayed, write_backup
 
@@ -50,7 +50,7 @@ def test_entries_that_nobody_kept_are_noticed(backup_folder: Path, tmp_path: Pat
 
 def test_nodes_that_kept_different_things_are_noticed(backup_folder: Path, tmp_path: Path) -> None:
     entry = encode_batch(Batch(3, 5_000, []))
-    KeptLog(tmp_path, NODE_B).append([(50, 7, entry)])
+    LogArchiveWriter(tmp_path, NODE_B).append([(50, 7, entry)])
     (conflict,) = truth([backup_folder, tmp_path]).conflicts
     assert "different entries 50" in conflict
 

@@ -125,7 +125,7 @@ def test_a_clock_that_was_wrong_from_the_start_gives_way_to_the_majority() -> No
     bench = Bench()
     bench.hears(HOUR_MS, HOUR_MS + 30)  # this node's is an hour behind theirs
     assert bench.off_ms() == HOUR_MS
-    assert bench.guard.is_vouched
+    assert bench.guard.has_majority_agreed
     assert bench.guard.is_refusing
     bench.passes(60_000)
     assert bench.off_ms() == HOUR_MS
@@ -158,7 +158,7 @@ def test_peers_that_do_not_agree_with_each_other_decide_nothing() -> None:
     bench.jumped_ms = HOUR_MS
     bench.hears(0, -5 * HOUR_MS)
     assert bench.off_ms() == 0
-    assert not bench.guard.is_vouched
+    assert not bench.guard.has_majority_agreed
 
 
 def test_an_operator_has_the_last_word_against_the_majority() -> None:

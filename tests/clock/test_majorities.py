@@ -52,7 +52,7 @@ class Machine:
         wall_ms = other.clock.read().wall_ms
         answer = ClockAnswer(node_id=other.id, wall_ms=wall_ms, now_ms=wall_ms)
         now_ms = self.elapsed_ms
-        self.peers.answered(other.id, answer, now_ms - round_trip_ms, now_ms)
+        self.peers.record_sample(other.id, answer, now_ms - round_trip_ms, now_ms)
 
     def consults(self) -> None:
         self.clock.read()
@@ -94,7 +94,7 @@ def second(machines: list[Machine], liars: list[Machine], rng: Random) -> int:
             if other is not machine and rng.random() < 3_000 / SAMPLE_MS:
                 machine.samples(other, rng.randrange(NOISE_MS))
         machine.consults()
-    return max(abs(m.off_ms()) for m in machines if m.clock.guard.is_vouched)
+    return max(abs(m.off_ms()) for m in machines if m.clock.guard.has_majority_agreed)
 
 
 def settle(machines: list[Machine]) -> None:

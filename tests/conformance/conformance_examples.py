@@ -121,7 +121,7 @@ async def question(caller: Caller) -> Names:
     listed = await caller.must("GET", "/v1/questions?limit=500")
     (asked,) = (each for each in listed["items"] if each["job_id"] == names["job_id"])
     row = caller.site.node.raft.state.tables.functions.questions.find(int(asked["id"]))
-    secret = caller.site.node.services.data_keys.opened_text(row.secret)
+    secret = caller.site.node.services.data_keys.decrypt_text(row.secret)
     return names | {"question_id": asked["id"], "link": f"{row.id}-{secret}"}
 
 

@@ -17,7 +17,7 @@ from aiohttp.test_utils import RawTestServer
 
 from cluster.consensus import ConsensusConfig
 from cluster.machine import snapshot
-from cluster.machine.feature_level_support import OWN, Support
+from cluster.machine.feature_level_support import OWN_SUPPORT, LevelSupport
 from cluster.node import Node
 from cluster.settings import Settings
 from quorate.testing import free_port
@@ -29,7 +29,7 @@ ENCRYPTION_KEYS = f"{'ab' * 32}\n{ENCRYPTED}={'cd' * 32}\n"
 class ShortLogNode(Node):
     """Keeps hardly any log behind a snapshot, so that a new member has to install that."""
 
-    def _consensus_config(self, support: Support = OWN) -> ConsensusConfig:
+    def _consensus_config(self, support: LevelSupport = OWN_SUPPORT) -> ConsensusConfig:
         return replace(super()._consensus_config(support), trailing_entries=1)
 
 

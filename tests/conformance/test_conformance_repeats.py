@@ -18,8 +18,8 @@ from conformance_examples import (
 )
 from conformance_site import ENCRYPTED, Caller, Site, require_none
 
-from cluster.api.endpoint_framework import KEPT
-from cluster.api.http.idempotency import Answers
+from cluster.api.endpoint_framework import HANDLER_STATE
+from cluster.api.http.idempotency import IdempotentResponses
 from cluster.consensus import ProposalOutcome
 
 OF_CLUSTER = "It asks for a state of the cluster itself, so a repeat changes nothing more."
@@ -60,7 +60,7 @@ def _state(site: Site) -> dict[str, Any]:
 
 def forget_answers(site: Site) -> None:
     """As another leader, which has only the replicated state."""
-    site.node.serving._runner.app[KEPT].pop(Answers, None)
+    site.node.serving._runner.app[HANDLER_STATE].pop(IdempotentResponses, None)
 
 
 async def repeat_faults(site: Site, route: str, caller: Caller) -> list[str]:
@@ -101,7 +101,9 @@ async def test_a_repeated_request_has_its_effect_once(site: Site, route: str) ->
 async def test_a_planted_route_that_ignores_the_key_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Answers, "run_once", lambda self, services, request, body, handle: handle())
+    monkeypatch.setattr(
+        IdempotentResponses, "run_once", lambda self, services, request, body, handle: handle()
+    )
     assert await repeat_faults(site, "POST /v1/queues/{name}/purge", site.admin)
 
 

@@ -156,7 +156,7 @@ async def test_the_text_of_a_plain_tenant_is_found_in_every_medium(site: Site) -
 async def test_a_planted_field_that_is_not_encrypted_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(command_encryption.DECLARED, PublishEvent, ())
+    monkeypatch.setitem(command_encryption.SEALED_FIELDS, PublishEvent, ())
     assert "POST /v1/events/{name} /payload" in await disk_faults(site, ENCRYPTED, "/v1/events")
 
 

@@ -13,11 +13,14 @@ from conformance_site import ENCRYPTED, Caller, Site, require_none
 
 from cluster.machine import invariants
 from cluster.machine.splitting import tenant_removal
-from cluster.machine.splitting.tenant_removal import KEPT, Removal
+from cluster.machine.splitting.tenant_removal import KEPT_SECTIONS, Removal
 
 STAYING = "stayingtenant"
 # Besides KEPT, the sections that may name a tenant of the other cell, and why.
-NAMES_OTHERS = {**KEPT, "payload_keys": "An empty row says that this cell has no data key for it."}
+NAMES_OTHERS = {
+    **KEPT_SECTIONS,
+    "payload_keys": "An empty row says that this cell has no data key for it.",
+}
 
 
 async def lists_of(caller: Caller) -> dict[str, list[Any]]:
@@ -67,5 +70,5 @@ async def test_every_resource_is_in_exactly_one_cell_after_a_split(site: Site) -
 async def test_a_planted_table_that_is_not_divided_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delitem(tenant_removal.REMOVED, Removal.named_rows)
+    monkeypatch.delitem(tenant_removal.REMOVAL_STEPS, Removal.named_rows)
     assert f"section hooks names {ENCRYPTED}" in await split_faults(site)

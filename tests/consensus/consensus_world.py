@@ -143,7 +143,9 @@ class World:
         receiver = SnapshotReceiver(
             store, lambda job, done: done(job()), core.snapshot_arrived, Guards(disabled)
         )
-        installer = Installer(core.acceptor, self.machine, receiver, store, core.roster)
+        installer = Installer(
+            core.append_handler, self.machine, receiver, store, core.member_tracker
+        )
         core.enable_snapshots(store, installer)
 
     @property

@@ -19,14 +19,14 @@ from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, truncate_and_sync
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.consensus.members.data_folder_identity import new_identity
-from cluster.consensus.members.member_list import first_members
+from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.message_format import SnapshotChunk
 from cluster.consensus.safety_guards import Guards
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
 from cluster.consensus.snapshots.receive_and_install import (
     SnapshotReceiver,
     VerifiedSnapshot,
-    align,
+    align_journal,
     choose_snapshot,
     restore,
 )
@@ -47,7 +47,7 @@ class Promise:
     vote: str | None
 
 
-MEMBERS = first_members(("a:1", "b:1", "c:1"))
+MEMBERS = initial_members(("a:1", "b:1", "c:1"))
 
 
 @dataclass
@@ -79,10 +79,10 @@ class Rig:
         self.files = SegmentFiles(
             storage, folder.journal, CLUSTER, found, SEGMENT_BYTES, fsync=True
         )
-        folder.sign(identity, self.files, journal.segment_preamble())
+        folder.initialize(identity, self.files, journal.segment_preamble())
         self.batches: list[Batch] = []
         journal.attach(self)
-        align(journal, snapshot)
+        align_journal(journal, snapshot)
         self.snapshot = snapshot
 
     # The journal's disk ----------------------------------------------------------------------

@@ -186,7 +186,7 @@ class NetNode(Consensus):
                 cluster=self.end.cluster_id,
                 index=index,
                 term=term,
-                members=self.core.roster.at(index),
+                members=self.core.member_tracker.at(index),
                 chunks=chunks,
             )
         self.journal.trim(index)

@@ -75,7 +75,7 @@ async def test_who_waits_for_an_entry_goes_on_before_followers_hear_of_it(
         def has_told() -> bool:
             """What is still to be told of the entry before would tell of the next one, too."""
             assert leader.consensus._core is not None
-            return not leader.consensus._core.announcer._is_planned
+            return not leader.consensus._core.announcer._is_scheduled
 
         monkeypatch.setattr(mesh, "send", watched)
         for number in range(20):

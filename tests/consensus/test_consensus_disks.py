@@ -22,7 +22,7 @@ from cluster.consensus.log.disk_writer_thread import SegmentFiles
 from cluster.consensus.log.file_system_interface import FILES, make_folders, sync_path
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Recovered, read_journal, truncate_and_sync
-from cluster.consensus.members.member_list import first_members
+from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.message_format import (
     HigherTerm,
     PreVote,
@@ -41,7 +41,7 @@ from cluster.consensus.snapshots.receive_and_install import (
 from cluster.consensus.snapshots.snapshotter import Snapshotter
 from cluster.consensus.snapshots.store import SnapshotStore
 
-MEMBERS = first_members(("a:1", "b:1", "c:1"))
+MEMBERS = initial_members(("a:1", "b:1", "c:1"))
 
 FOLDER = Path("/node/journal")
 guarded_or_not = pytest.mark.parametrize("guarded", [True, False])
@@ -462,12 +462,12 @@ def test_c5_a_transfer_outlives_the_next_snapshot(
 
     store = SnapshotStore(FILES, tmp_path, CLUSTER)
     snapshotter = Snapshotter(core, world.machine, store, world.disk, RealHost())
-    snapshotter.remember(publish(10))
+    snapshotter.record_newest(publish(10))
     snapshotter._compact()
     world.core.replicator._progress["b:1"].next_index = 2
     world.pass_time(0.06)
     assert core.replicator.lowest_sender_index() == 10
-    snapshotter.remember(publish(25))
+    snapshotter.record_newest(publish(25))
     snapshotter._compact()
     assert core.replicator.lowest_sender_index() == (10 if guarded else None)
     assert world.journal.first_index == (10 if guarded else 25)  # what the follower needs next
@@ -493,7 +493,7 @@ def test_c5_the_log_for_a_transfer_grows_with_the_snapshot_and_outlives_the_tran
             write_content(
                 file, cluster=CLUSTER, index=index, term=1, members=MEMBERS, chunks=chunks
             )
-        snapshotter.remember(store.publish(tmp_path / "t", index, 1))
+        snapshotter.record_newest(store.publish(tmp_path / "t", index, 1))
         snapshotter._compact()
         return world.journal.first_index
 

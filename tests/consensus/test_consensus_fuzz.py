@@ -53,7 +53,7 @@ from cluster.consensus.network.peer_connection import (
     Handshake,
     HandshakeError,
 )
-from cluster.consensus.raft_protocol import TERM_LEAP_MAX, implausibility_of
+from cluster.consensus.raft_protocol import TERM_JUMP_MAX, implausibility_of
 
 KEY = b"k" * 32
 REASONS = {"oversize", "bad_crc", "bad_message", "bad_entries"}
@@ -235,7 +235,7 @@ def test_arbitrary_bytes_prove_nothing(pieces: list[bytes], is_dialer: bool) -> 
 def test_a_changed_byte_ends_the_handshake(tail: bytes, position: int, flip: int) -> None:
     dialer, listener = Handshake(KEY, is_dialer=True), Handshake(KEY, is_dialer=False)
     sent = bytearray(dialer.begin())
-    probe = Handshake(KEY, is_dialer=False, nonce=listener._own)
+    probe = Handshake(KEY, is_dialer=False, nonce=listener._own_nonce)
     sent += dialer.feed(probe.feed(bytes(sent)))
     if position < len(sent):
         sent[position] ^= flip
@@ -379,7 +379,7 @@ def test_d4_a_message_that_contradicts_itself_is_dropped(message: Message, blob_
     [
         (Append(3, 1, 1, 4, 3, 0), 0),
         (Append(3, 1, 1, 4, 2, 1), 9),
-        (HigherTerm(3 + TERM_LEAP_MAX), 0),
+        (HigherTerm(3 + TERM_JUMP_MAX), 0),
         (VoteReply(1), 0),
         (TimeoutNow(3), 0),
         (SnapshotReply(3, 1, 9, 2), 0),

@@ -14,7 +14,7 @@ import pytest
 from consensus_world import CLUSTER, World, command
 
 from cluster.consensus import ProposalOutcome, Role
-from cluster.consensus.members.member_list import first_members
+from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.mesh import Connected
 from cluster.consensus.network.message_format import (
     Append,
@@ -40,7 +40,7 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MakeWorld:
     return build
 
 
-MEMBERS = first_members(("a:1", "b:1", "c:1"))
+MEMBERS = initial_members(("a:1", "b:1", "c:1"))
 OWN = [command("own3", 3, 1), command("own4", 4, 1)]
 BASE = [command("base2", 2, 1)]
 
@@ -369,7 +369,7 @@ def test_another_entry_in_its_place_refuses_a_proposal_for_sure(make: MakeWorld)
     proposals.submit(b"x", lambda outcome, result: ended.append(outcome), None)
     proposal = proposals.next_queued()
     proposals.entered(proposal, 5, 1)
-    proposals.applied(5, 2, None)
+    proposals.on_applied(5, 2, None)
     proposals.run_callbacks()
     assert ended == [ProposalOutcome.REFUSED]
 

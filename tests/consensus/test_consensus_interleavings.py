@@ -15,7 +15,7 @@ import pytest
 from stepped_simulation import Net, NetNode
 
 from cluster.consensus import ProposalOutcome, Role
-from cluster.consensus.members.member_list import first_members
+from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.message_format import (
     EMPTY,
     AppendReply,
@@ -43,7 +43,7 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MakeNet:
     return build
 
 
-MEMBERS = first_members(("a:1", "b:1", "c:1"))
+MEMBERS = initial_members(("a:1", "b:1", "c:1"))
 
 
 def snapshot_bytes(path: Path, cluster: bytes, index: int, term: int) -> bytes:
@@ -166,7 +166,7 @@ def test_a5_an_older_snapshot_does_not_take_back_what_was_acknowledged(
     assert set(a.outcomes.values()) == {ProposalOutcome.APPLIED}
     b = net["b"]
     assert b.log[-1] == (6, 1)
-    a.core.replicator._progress["b:1"].acked = 0
+    a.core.replicator._progress["b:1"].match_index = 0
     a.core.replicator._progress["b:1"].next_index = 2
     net.hold("ba")
     net.pass_time(0.05)
@@ -206,7 +206,7 @@ def test_a6_a_vote_that_arrives_twice_elects_nobody(make: MakeNet, guarded: bool
         node.core.engine.rearm()
     a.campaign()
     for voter in "bc":
-        net.inject(f"{voter}a", PreVoteReply(0, a.core.election._round, True))
+        net.inject(f"{voter}a", PreVoteReply(0, a.core.election._pre_vote_round, True))
     net.flow()
     assert a.role is Role.CANDIDATE
     net.inject("ba", VoteReply(1))

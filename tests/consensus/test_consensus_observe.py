@@ -12,7 +12,7 @@ from consensus_helpers import SMALL, ListMachine, entries, running, until
 from consensus_world import World, command
 
 from cluster.consensus import Consensus
-from cluster.consensus.members.member_list import NOBODY
+from cluster.consensus.members.member_list import NO_MEMBERS
 from cluster.consensus.read_only_views import Health, applied_members, health_of, observe_timer
 
 MakeWorld = Callable[..., World]
@@ -103,4 +103,4 @@ async def test_the_members_that_are_applied_have_the_folders_of_this_life(tmp_pa
             lives.append(min(folders(cluster)))
     assert len(lives[0] | lives[1]) == 6
     shell = Consensus(cluster.nodes[0].config, ListMachine(), lambda *role: None)
-    assert applied_members(shell) == NOBODY
+    assert applied_members(shell) == NO_MEMBERS

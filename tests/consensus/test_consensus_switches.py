@@ -27,7 +27,7 @@ from cluster.consensus.network.message_format import (
     TimeoutNow,
 )
 from cluster.consensus.public_types import ConsensusConfig
-from cluster.consensus.replication.leadership_transfer import choose, transfer_leadership
+from cluster.consensus.replication.leadership_transfer import choose_target, transfer_leadership
 from cluster.consensus.replication.proposals import Proposals
 from cluster.consensus.replication.replicator import WINDOW_MESSAGES
 from cluster.consensus.safety_guards import ALL_ON, GUARDS, Guards
@@ -205,7 +205,7 @@ def test_flow_what_is_in_flight_is_bounded(make: MakeWorld, guarded: bool) -> No
     assert (len(sent) == WINDOW_MESSAGES) is guarded
     last = sent[-1].prev_index + sent[-1].count
     world.acknowledge("b:1", last, seq=sent[-1].seq)
-    assert world.core.replicator.acked("b:1") == last
+    assert world.core.replicator.match_index("b:1") == last
 
 
 @guarded_or_not
@@ -334,7 +334,7 @@ async def test_a_target_that_does_nothing_holds_the_intake_for_one_election_time
     again.cancel()
     with pytest.raises(asyncio.CancelledError):
         await again
-    assert world.core.intake_open and not world.core.handing_over
+    assert world.core.intake_open and not world.core.is_transferring
 
 
 async def test_the_intake_stays_open_for_a_target_that_is_far_behind(make: MakeWorld) -> None:
@@ -363,7 +363,7 @@ async def test_leadership_goes_to_a_member_that_answers(make: MakeWorld) -> None
         world.acknowledge(peer, world.journal.last_index)
     world.pass_time(0.4)
     world.acknowledge("c:1", world.journal.last_index)
-    assert choose(world.core, None) == "c:1"
+    assert choose_target(world.core, None) == "c:1"
 
 
 # The rules without a world ----------------------------------------------------------------------
@@ -378,5 +378,5 @@ def test_the_library_would_call_back_inside_of_apply() -> None:
         proposals.submit(b"x", lambda outcome, result, to=told: to.append(result), None)  # type: ignore[misc]
         proposal = proposals.next_queued()
         proposals.entered(proposal, 2, 1)
-        proposals.applied(2, 1, 1)
+        proposals.on_applied(2, 1, 1)
         assert told == expected

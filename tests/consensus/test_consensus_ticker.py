@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 from consensus_world import World, command
 
-from cluster.consensus.raft_node import Ticker, rest_s
+from cluster.consensus.raft_node import Ticker, idle_sleep_s
 
 OFTEN_S = 0.01
 LONGEST_S = 0.3 / 4  # of the shortest election timeout, 300 ms
@@ -23,7 +23,7 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> Make:
 
 
 def rest(world: World) -> float:
-    return rest_s(world.core, world.now)
+    return idle_sleep_s(world.core, world.now)
 
 
 def following(make: Make) -> World:

@@ -76,7 +76,7 @@ def replicate_an_old_entry_to_a_majority(net: Net) -> None:
         net.deliver(f"a{letter}")  # entry 3 of term 2, alone
         net.flow()
         assert net[letter].log[-1] == (3, 2)
-    assert all(a.core.replicator.acked(f"{letter}:1") == 3 for letter in majority)
+    assert all(a.core.replicator.match_index(f"{letter}:1") == 3 for letter in majority)
 
 
 @pytest.mark.parametrize("guarded", [True, False])
@@ -146,7 +146,7 @@ def test_pysyncobj_169_three_nodes_do_not_commit_old_terms_either(make: MakeNet)
     for _ in ("pre-vote", "vote", "no-op", "entry 3"):
         net.deliver("ab")
         net.flow()
-    assert net["a"].core.replicator.acked("b:1") == 3
+    assert net["a"].core.replicator.match_index("b:1") == 3
     assert net["a"].commit == 1
     net.deliver("ab")
     net.flow()
@@ -191,14 +191,14 @@ def test_pysyncobj_167_the_match_index_never_goes_back(make: MakeNet) -> None:
     for _ in range(3):
         net.deliver("ba")
         net.flow()
-        seen.append(a.core.replicator.acked("b:1"))
+        seen.append(a.core.replicator.match_index("b:1"))
     net.disconnect("a:1", "b:1")
     net.connect("a:1", "b:1")
     for _ in range(10):
         net.pass_time(0.05)
         while net.waiting("ba"):
             net.deliver("ba")
-            seen.append(a.core.replicator.acked("b:1"))
+            seen.append(a.core.replicator.match_index("b:1"))
     assert seen == sorted(seen)
     assert seen[-1] == 5
 
@@ -230,7 +230,7 @@ def test_what_a_leader_counts_is_on_the_followers_disk(make: MakeNet, seed: int)
             net.deliver(pair)
             net.nodes[f"{pair[1]}:1"].disk.finish()
         for peer in ("b:1", "c:1"):
-            match = a.core.replicator.acked(peer)
+            match = a.core.replicator.match_index(peer)
             follower = net.nodes[peer]
             assert match >= last.get(peer, 0)
             assert match <= follower.journal.durable_index

@@ -75,7 +75,7 @@ def test_four_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
         (copy / name).write_text(new, encoding="utf-8")
     env = {**os.environ, "PYTHONPATH": str(copy)}
     subprocess.run(
-        [sys.executable, "-P", str(ROOT / "tests/api/make_places.py")], env=env, check=True
+        [sys.executable, "-P", str(ROOT / "tests/api/make_route_locations.py")], env=env, check=True
     )
     ended = subprocess.run(
         [sys.executable, "-P", "-c", USE, str(tmp_path / "data")],

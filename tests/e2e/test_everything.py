@@ -18,7 +18,7 @@ import aiohttp
 import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
-from cluster.api.jobs.finished_job_peer_lookup import ASKED_BY
+from cluster.api.jobs.finished_job_peer_lookup import PEER_LOOKUP_HEADER
 from cluster.backup import open_bundle
 from cluster.backup.job_history_backup import read_history
 from quorate import Client, JobRequest, Scheduler, Worker
@@ -103,7 +103,7 @@ async def has_all(cluster: LocalCluster, node: NodeChild, ids: set[str]) -> bool
     calls its history complete until it has noticed that the file is damaged."""
     if not await is_complete(cluster, node):
         return False
-    path, alone = "/v1/jobs/status?consistency=stale", {ASKED_BY: "nobody"}
+    path, alone = "/v1/jobs/status?consistency=stale", {PEER_LOOKUP_HEADER: "nobody"}
     status, answer = await insist(cluster, "POST", path, node, json={"ids": [*ids]}, headers=alone)
     assert status == 200, answer
     return ids == {item["id"] for item in answer["items"] if item["status"] == "completed"}

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild
 from cluster.backup import open_bundle
-from cluster.consensus.log.durable_position_file import COMMITTED, read_mark
+from cluster.consensus.log.durable_position_file import COMMIT_MAGIC, read_mark
 from cluster.consensus.log.file_system_interface import FILES
 from quorate import Client, JobRequest
 from tests.e2e.conftest import FLAGS
@@ -27,7 +27,7 @@ async def submit(cluster: LocalCluster, count: int) -> None:
 
 async def try_record_ack(cluster: LocalCluster, node: NodeChild) -> bool:
     told = await cluster.get("/v1/cluster", node)
-    return read_mark(FILES, node.data / "journal", COMMITTED) >= told["commit_index"]
+    return read_mark(FILES, node.data / "journal", COMMIT_MAGIC) >= told["commit_index"]
 
 
 async def test_who_still_has_what_the_others_lost_keeps_it(tmp_path: Path) -> None:

@@ -192,7 +192,7 @@ async def test_a_node_that_receives_no_entries_asks_the_leader(
 ) -> None:
     monkeypatch.setattr(api_keys_from_unapplied_log, "ANSWERS_KEPT_SECONDS", -1)
     primary, standby = await site.start("eu"), await site.start("us")
-    acceptor = standby.raft.consensus._core.acceptor
+    acceptor = standby.raft.consensus._core.append_handler
     monkeypatch.setattr(acceptor, "space", FullDisk())
     await (init(site) if has_keys else site.client.submit("t"))
     await until(lambda: standby.raft.commit_index >= primary.raft.applied_index)
@@ -207,7 +207,7 @@ async def test_a_failover_reports_the_refusal_of_the_only_node_of_the_region(
     monkeypatch.setattr(api_keys_from_unapplied_log, "ANSWERS_KEPT_SECONDS", -1)
     monkeypatch.setattr(consistency, "CONFIRM_MS", 1)
     primary, standby = await site.start("eu"), await site.start("us")
-    monkeypatch.setattr(standby.raft.consensus._core.acceptor, "space", FullDisk())
+    monkeypatch.setattr(standby.raft.consensus._core.append_handler, "space", FullDisk())
     await init(site)
     await until(lambda: standby.raft.commit_index >= primary.raft.applied_index)
     with pytest.raises(Conflict, match=f"{standby.settings.http} refused: .*has not received them"):
@@ -217,7 +217,7 @@ async def test_a_failover_reports_the_refusal_of_the_only_node_of_the_region(
 class FullDisk:
     """Makes a follower treat every append as a heartbeat."""
 
-    is_out = True
+    is_full = True
 
     def report_full(self, peer: str) -> None:
         """Leaves the leader uninformed, so that it keeps sending."""

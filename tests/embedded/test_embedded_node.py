@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.api_server import port_hint
-from cluster.preflight import require_free
+from cluster.preflight import require_free_address
 from quorate import Client, Context, QuorateError, Scheduler, Worker
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
@@ -123,7 +123,7 @@ def test_a_taken_port_names_quorate_and_the_cure() -> None:
         other.listen()
         address = f"127.0.0.1:{other.getsockname()[1]}"
         with pytest.raises(NodeStartError, match=r"for Quorate's API: .* QUORATE_HTTP"):
-            require_free(address, "http")
+            require_free_address(address, "http")
 
 
 def test_a_web_server_with_the_same_default_port_is_named() -> None:

@@ -25,11 +25,11 @@ from cluster.api.workflows.rebuild_submit_request import request_of
 from cluster.backup.open_compressed_backup import open_bundle
 from cluster.backup.restore import restore
 from cluster.consensus import MembershipError
-from cluster.consensus.members.member_list import config_entry, founded
+from cluster.consensus.members.member_list import after_failover, config_entry
 from cluster.consensus.members.regions_and_generations import Founding, Layout
 from cluster.consensus.read_only_views import applied_members, regions_of
 from cluster.consensus.regions import failover, lease, switchover_decisions
-from cluster.consensus.regions.new_generation_election import has_more_than
+from cluster.consensus.regions.new_generation_election import would_lose_entries
 from cluster.encryption_at_rest import TenantKeys
 from cluster.jobs_lost_in_failover import find_losses
 from cluster.machine.audit.trail import Entry
@@ -272,8 +272,8 @@ def test_the_tail_of_a_deposed_leader_neither_blocks_a_failover_nor_fences_a_mem
     """The founder's log ends with entry 32 of term 2. The member's log goes on to entry 40."""
     founding = Founding(10**10, ("us1", "us2"), committed, 32, ((32, 2),))
     deposed, ahead = (Mock(term_at=lambda i, t=term: 1 if i < 32 else t) for term in (1, 2))
-    assert not has_more_than(deposed, 31, founding)
-    assert has_more_than(ahead, 31, founding)
+    assert not would_lose_entries(deposed, 31, founding)
+    assert would_lose_entries(ahead, 31, founding)
 
 
 async def test_one_late_reply_does_not_end_the_wait_for_the_lease(
@@ -309,7 +309,7 @@ async def test_the_old_primary_of_an_interrupted_switchover_does_not_fail_over(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        switchover_decisions.RegionLayout, "successor", lambda self: None
+        switchover_decisions.RegionPlacement, "successor", lambda self: None
     )  # No handover.
     primary, standby = await site.start("eu"), await site.start("us")
     await site.client.transport.json("POST", "/v1/cluster/switchover", {"to": "us"})
@@ -553,7 +553,7 @@ async def test_lost_reads_the_folder_of_a_voter_whose_own_founding_failed(site: 
     founders, last = consensus.members().layout.members_in("us"), core.journal.last_index
     core.engine.vote_in(10**10, ahead.settings.advertise)
     core.engine.append(
-        config_entry(founded(consensus.members(), Founding(10**10, founders, last, last)))
+        config_entry(after_failover(consensus.members(), Founding(10**10, founders, last, last)))
     )
     await ahead.stop()
     for node in others:

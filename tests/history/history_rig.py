@@ -75,5 +75,5 @@ def ended(rows: Sequence[FinishedJob]) -> FinishedBatch:
 
 def tidy(history: History) -> None:
     """What the history's upkeep would do in the next minute, at once."""
-    while history._upkeep.step():
+    while history._maintenance.step():
         pass

@@ -22,7 +22,7 @@ from cluster.history.chunks.column_encodings import (
     PlainColumn,
     RunLengthColumn,
     pack,
-    pack_rising,
+    pack_ascending,
     unpack,
 )
 from tests import nightly
@@ -52,7 +52,7 @@ def test_what_goes_in_comes_out(values: Sequence[Any]) -> None:
 @few
 @given(st.sets(numbers, min_size=1))
 def test_ids_come_out_too(ids: set[int]) -> None:
-    assert unpack(through(pack_rising(sorted(ids))), len(ids)) == sorted(ids)
+    assert unpack(through(pack_ascending(sorted(ids))), len(ids)) == sorted(ids)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_what_is_alike_is_there_once(values: list[Any], kind: type, bytes_max: i
 
 
 def test_ids_in_a_row_are_a_step() -> None:
-    column = pack_rising(range(10**6, 10**6 + 1000))
+    column = pack_ascending(range(10**6, 10**6 + 1000))
     assert column == DeltaColumn(10**6, ConstantColumn(1))
 
 

@@ -18,7 +18,7 @@ from cluster.history.hourly_and_daily_totals import DAY_MS
 from cluster.history.record_types import HistoryDamagedError
 from cluster.history.sqlite_store import Store
 from cluster.history.transfer import file_to_file_copy
-from cluster.history.transfer.file_to_file_copy import copies, decode_copy, take_copy
+from cluster.history.transfer.file_to_file_copy import decode_copy, read_copies, store_copy
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def _taken(store: Store, pieces: Iterable[bytes]) -> int:
     for piece in pieces:
         copy = decode_copy(piece)
         rows = copy.rows()
-        count += take_copy(store, copy, rows, range(len(rows.ids)))
+        count += store_copy(store, copy, rows, range(len(rows.ids)))
     return count
 
 
@@ -51,7 +51,7 @@ def test_what_is_merged_meanwhile_comes_once(
     monkeypatch.setattr(file_to_file_copy, "BYTES_MAX", 1)  # a chunk at a time
     other, last, count = Store(tmp_path / "other.sqlite"), 0, 0
     for _ in range(20):
-        found, pieces = copies(store, last, 99)
+        found, pieces = read_copies(store, last, 99)
         assert found is not None
         last, count = found, count + _taken(other, pieces)
     monkeypatch.setattr(merging, "FIRST", merging.MergePass("merged_to", 16, 2))
@@ -60,7 +60,7 @@ def test_what_is_merged_meanwhile_comes_once(
         pass
     assert merger.chunks_merged
     monkeypatch.undo()
-    left, pieces = copies(store, last, 99)
+    left, pieces = read_copies(store, last, 99)
     assert left is None
     assert count + _taken(other, pieces) == 201
     assert _rows(other) == _rows(store)
@@ -69,7 +69,7 @@ def test_what_is_merged_meanwhile_comes_once(
 
 def test_jobs_that_ended_later_stay_behind(tmp_path: Path, store: Store) -> None:
     other = Store(tmp_path / "other.sqlite")
-    assert _taken(other, copies(store, 0, 30)[1]) == 150
+    assert _taken(other, read_copies(store, 0, 30)[1]) == 150
     seven = other.find(7)
     assert seven is not None and seven.status == "completed"
 
@@ -77,7 +77,7 @@ def test_jobs_that_ended_later_stay_behind(tmp_path: Path, store: Store) -> None
 def test_a_damaged_chunk_is_not_copied(store: Store) -> None:
     store.db.execute("UPDATE chunk SET rows = x'00' WHERE id = 3")
     with pytest.raises(HistoryDamagedError) as caught:
-        copies(store, 0, 99)
+        read_copies(store, 0, 99)
     assert caught.value.chunk_id == 3
 
 

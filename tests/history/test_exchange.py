@@ -15,7 +15,7 @@ from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, HistoryError, PastAttempt, PastEvent
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.transfer import send_and_receive_thread as exchanging
-from cluster.history.transfer.gaps import Gap, LogPlace
+from cluster.history.transfer.gaps import Gap, LogCursor
 from cluster.history.transfer.send_and_receive_thread import RangeMissingError
 from cluster.history.transfer.transfer_message import (
     ROWS_MAX,
@@ -119,11 +119,11 @@ async def skipped_to(history: History, index: int, until_ms: int = 10_000) -> No
 async def fetch(source: History, target: History, pieces: int = 10_000, since_ms: int = 0) -> int:
     """Closes what gaps there are, up to so many pieces; returns how many it took."""
     for count in range(pieces):
-        if not target.lacks:
+        if not target.gaps:
             return count
-        gap = target.lacks[0]
-        sealed = await source.exchange.offer(SEAL, gap.start, gap.last_index, since_ms)
-        await target.exchange.take(SEAL, gap.start, sealed)
+        gap = target.gaps[0]
+        sealed = await source.exchange.next_message(SEAL, gap.start, gap.last_index, since_ms)
+        await target.exchange.store_message(SEAL, gap.start, sealed)
     return pieces
 
 
@@ -152,7 +152,7 @@ async def test_a_fresh_history_becomes_equal_to_its_peers(nodes: Nodes, seed: in
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
     assert not target.is_complete
-    assert target.lacks == [Gap(1, 0, ENTRIES + 1, 10_000)]
+    assert target.gaps == [Gap(1, 0, ENTRIES + 1, 10_000)]
     assert await fetch(source, target) >= 3
     assert target.is_complete
     assert await content(target) == await content(source)
@@ -190,13 +190,13 @@ async def test_pieces_are_small_and_an_entry_may_take_several(nodes: Nodes) -> N
     target = nodes.history("target")
     await skipped_to(target, 6)
     ends = []
-    while target.lacks:
-        gap = target.lacks[0]
-        sealed = await source.exchange.offer(SEAL, gap.start, gap.last_index, 0)
-        taken = await target.exchange.take(SEAL, gap.start, sealed)
+    while target.gaps:
+        gap = target.gaps[0]
+        sealed = await source.exchange.next_message(SEAL, gap.start, gap.last_index, 0)
+        taken = await target.exchange.store_message(SEAL, gap.start, sealed)
         assert taken.rows <= ROWS_MAX
         ends.append(taken.end)
-    assert ends[:2] == [LogPlace(5, ROWS_MAX), LogPlace(5, 2 * ROWS_MAX)]
+    assert ends[:2] == [LogCursor(5, ROWS_MAX), LogCursor(5, 2 * ROWS_MAX)]
     assert len(ends) >= 6
     assert await content(target) == await content(source)
 
@@ -208,13 +208,13 @@ async def test_a_damaged_piece_is_refused_and_nothing_of_it_is_written(
     source = await nodes.full("source", rows_of(1))
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
-    start = target.lacks[0].start
-    sealed = bytearray(await source.exchange.offer(SEAL, start, ENTRIES + 1, 0))
+    start = target.gaps[0].start
+    sealed = bytearray(await source.exchange.next_message(SEAL, start, ENTRIES + 1, 0))
     sealed[where] ^= 0x10
     with pytest.raises(TransferMessageError, match="is damaged"):
-        await target.exchange.take(SEAL, start, bytes(sealed))
+        await target.exchange.store_message(SEAL, start, bytes(sealed))
     assert await target.list() == []
-    assert target.lacks[0].start == start
+    assert target.gaps[0].start == start
     assert target.stats()["rows_fetched"] == 0
 
 
@@ -227,12 +227,12 @@ async def test_a_piece_of_another_cluster_secret_or_place_is_refused(nodes: Node
         TransferCodec("c1", None),
         TransferCodec("c1", "other"),
     ):
-        foreign = await source.exchange.offer(seal, LogPlace(1), 50, 0)
+        foreign = await source.exchange.next_message(seal, LogCursor(1), 50, 0)
         with pytest.raises(TransferMessageError, match="another cluster's"):
-            await target.exchange.take(SEAL, LogPlace(1), foreign)
-    elsewhere = await source.exchange.offer(SEAL, LogPlace(60), 90, 0)
+            await target.exchange.store_message(SEAL, LogCursor(1), foreign)
+    elsewhere = await source.exchange.next_message(SEAL, LogCursor(60), 90, 0)
     with pytest.raises(TransferMessageError, match="covers other log entries"):
-        await target.exchange.take(SEAL, LogPlace(1), elsewhere)
+        await target.exchange.store_message(SEAL, LogCursor(1), elsewhere)
     assert await target.list() == []
 
 
@@ -246,9 +246,9 @@ async def test_rot_on_the_giving_disk_is_noticed_there(nodes: Nodes) -> None:
     db.commit()
     db.close()
     source = nodes.history("source")
-    sealed = await source.exchange.offer(SEAL, LogPlace(1), ENTRIES + 1, 0)
-    (gap,) = source.lacks
-    assert SEAL.open(sealed).end == LogPlace(gap.first_index), "what is before it, and no more"
+    sealed = await source.exchange.next_message(SEAL, LogCursor(1), ENTRIES + 1, 0)
+    (gap,) = source.gaps
+    assert SEAL.open(sealed).end == LogCursor(gap.first_index), "what is before it, and no more"
 
 
 async def test_a_restart_in_the_middle_goes_on_with_another_peer_and_doubles_nothing(
@@ -264,12 +264,12 @@ async def test_a_restart_in_the_middle_goes_on_with_another_peer_and_doubles_not
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
     assert await fetch(source, target, pieces=1) == 1
-    begun = target.lacks
-    assert begun[0].start > LogPlace(1)
+    begun = target.gaps
+    assert begun[0].start > LogCursor(1)
     target = await nodes.reopened("target")
-    assert target.lacks == begun
+    assert target.gaps == begun
     target.skip_to(ENTRIES + 1, 10_000)  # the snapshot is restored again
-    assert target.lacks == begun
+    assert target.gaps == begun
     await fetch(other, target)
     assert await content(target) == await content(source)
     assert nothing_is_twice(nodes.path("target"))
@@ -281,8 +281,8 @@ async def test_a_write_that_fails_half_way_leaves_gap_and_rows_as_they_were(
     source = await nodes.full("source", rows_of(1))
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
-    before = target.lacks[0].start
-    sealed = await source.exchange.offer(SEAL, before, ENTRIES + 1, 0)
+    before = target.gaps[0].start
+    sealed = await source.exchange.next_message(SEAL, before, ENTRIES + 1, 0)
 
     def fail(*ignored: object) -> None:
         raise sqlite3.OperationalError("database or disk is full")
@@ -290,8 +290,8 @@ async def test_a_write_that_fails_half_way_leaves_gap_and_rows_as_they_were(
     with monkeypatch.context() as patched:
         patched.setattr(exchanging.schedule_runs, "write", fail)
         with pytest.raises(HistoryError, match="disk is full"):
-            await target.exchange.take(SEAL, before, sealed)
-    assert target.lacks[0].start == before
+            await target.exchange.store_message(SEAL, before, sealed)
+    assert target.gaps[0].start == before
     assert await target.list() == []
     await fetch(source, target)
     assert await content(target) == await content(source)
@@ -341,7 +341,7 @@ async def test_a_gap_that_is_too_old_is_forgotten(nodes: Nodes) -> None:
     target = nodes.history("target", retention_ms=DAY_MS)
     await skipped_to(target, 50, until_ms=2_000)
     nodes.clock.advance(DAY_MS)
-    await target.exchange.forget_expired(target.retention_cutoff_ms())
+    await target.exchange.drop_expired_gaps(target.retention_cutoff_ms())
     assert target.is_complete
     target = await nodes.reopened("target")
     assert target.is_complete
@@ -354,11 +354,11 @@ async def test_what_a_peer_lacks_itself_it_does_not_give(nodes: Nodes) -> None:
     await skipped_to(peer, 200)
     await fed(peer, {index: rows for index, rows in entries.items() if index > 200})
     with pytest.raises(RangeMissingError, match="lacks log entry 150"):
-        await peer.exchange.offer(SEAL, LogPlace(150), 300, 0)
+        await peer.exchange.next_message(SEAL, LogCursor(150), 300, 0)
     with pytest.raises(RangeMissingError):
-        await peer.exchange.offer(SEAL, LogPlace(ENTRIES + 2), 900, 0)
-    sealed = await peer.exchange.offer(SEAL, LogPlace(90), 300, 0)
-    assert SEAL.open(sealed).end <= LogPlace(101)  # and not a step beyond
+        await peer.exchange.next_message(SEAL, LogCursor(ENTRIES + 2), 900, 0)
+    sealed = await peer.exchange.next_message(SEAL, LogCursor(90), 300, 0)
+    assert SEAL.open(sealed).end <= LogCursor(101)  # and not a step beyond
 
 
 async def test_what_a_peer_has_dropped_counts_as_dropped_here(nodes: Nodes) -> None:
@@ -387,7 +387,7 @@ async def test_a_history_that_lost_its_file_lacks_all_that_the_log_does_not_repl
     target = nodes.history("target")
     target.skip_to(200, 9_999)  # the node's own snapshot
     await fed(target, {index: rows for index, rows in entries.items() if index > 200})
-    assert target.lacks == [Gap(1, 0, 200, 9_999)]
+    assert target.gaps == [Gap(1, 0, 200, 9_999)]
     await fetch(source, target)
     assert await content(target) == await content(source)
     assert len(list(nodes.path("target").parent.glob("history.sqlite.damaged-*"))) == 1
@@ -423,9 +423,9 @@ async def test_a_piece_with_rot_in_it_is_not_given(nodes: Nodes) -> None:
     db.commit()
     db.close()
     with pytest.raises(RangeMissingError, match="lacks log entry"):
-        await source.exchange.offer(SEAL, LogPlace(first), ENTRIES + 1, 0)
-    assert [gap.entries for gap in source.lacks] == [(first, last)]
-    assert await source.exchange.offer(SEAL, LogPlace(last + 1), ENTRIES + 1, 0)
+        await source.exchange.next_message(SEAL, LogCursor(first), ENTRIES + 1, 0)
+    assert [gap.entries for gap in source.gaps] == [(first, last)]
+    assert await source.exchange.next_message(SEAL, LogCursor(last + 1), ENTRIES + 1, 0)
 
 
 async def test_a_chunk_never_gets_the_number_of_one_that_was_dropped(nodes: Nodes) -> None:
@@ -450,13 +450,13 @@ async def test_the_steps_of_functions_come_with_their_jobs(nodes: Nodes) -> None
         for job_id in range(1, 8)
     }
     rows = lot([job(job_id, 5) for job_id in range(1, 10)])
-    source.functions.add([(each.job, steps[each.job.id]) for each in rows[:7]], 1_000_000)
+    source.step_journals.add([(each.job, steps[each.job.id]) for each in rows[:7]], 1_000_000)
     source.add(5, rows)
     await source.flushed(5)
     target = nodes.history("target")
     await skipped_to(target, 5)
     assert await fetch(source, target) >= 3, "steps count towards the size of a piece"
-    found = [await target.functions.find(job_id) for job_id in range(1, 10)]
+    found = [await target.step_journals.find(job_id) for job_id in range(1, 10)]
     assert found == [*steps.values(), None, None]
 
 

@@ -6,22 +6,22 @@ from cluster.history.sqlite_store import WriteProgress
 from cluster.history.transfer.gap_tracker import MissingHistory
 from cluster.history.transfer.gaps import (
     Gap,
-    LogPlace,
+    LogCursor,
     complete_ranges,
-    merged,
+    merge_gaps,
+    overlaps,
     subtract,
     subtract_ranges,
-    within,
 )
 
 GAP = Gap(10, 0, 20, 500)
 
 
 def test_a_piece_shortens_a_gap_closes_it_or_splits_it() -> None:
-    assert subtract(GAP, LogPlace(10), LogPlace(15, 7)) == [Gap(15, 7, 20, 500)]
-    assert subtract(GAP, LogPlace(10), LogPlace(21)) == []
-    assert subtract(GAP, LogPlace(14), LogPlace(21)) == [Gap(10, 0, 13, 500)]
-    assert subtract(Gap(10, 3, 20, 500), LogPlace(14), LogPlace(18)) == [
+    assert subtract(GAP, LogCursor(10), LogCursor(15, 7)) == [Gap(15, 7, 20, 500)]
+    assert subtract(GAP, LogCursor(10), LogCursor(21)) == []
+    assert subtract(GAP, LogCursor(14), LogCursor(21)) == [Gap(10, 0, 13, 500)]
+    assert subtract(Gap(10, 3, 20, 500), LogCursor(14), LogCursor(18)) == [
         Gap(10, 3, 13, 500),
         Gap(18, 0, 20, 500),
     ]
@@ -41,16 +41,16 @@ def test_stretches_without_others() -> None:
 
 
 def test_of_a_gap_only_what_the_other_holds_is_asked_for() -> None:
-    assert list(within(GAP, [(1, 12), (15, 16), (21, 30)])) == [
-        (LogPlace(10), 12),
-        (LogPlace(15), 16),
+    assert list(overlaps(GAP, [(1, 12), (15, 16), (21, 30)])) == [
+        (LogCursor(10), 12),
+        (LogCursor(15), 16),
     ]
-    assert list(within(Gap(10, 4, 20, 0), [(1, 99)])) == [(LogPlace(10, 4), 20)]
-    assert list(within(Gap(10, 4, 20, 0), [(1, 9)])) == []
+    assert list(overlaps(Gap(10, 4, 20, 0), [(1, 99)])) == [(LogCursor(10, 4), 20)]
+    assert list(overlaps(Gap(10, 4, 20, 0), [(1, 9)])) == []
 
 
 def test_gaps_that_overlap_become_one() -> None:
-    found = merged([Gap(30, 0, 40, 9), Gap(10, 5, 20, 1), Gap(15, 0, 18, 7), Gap(21, 0, 22, 2)])
+    found = merge_gaps([Gap(30, 0, 40, 9), Gap(10, 5, 20, 1), Gap(15, 0, 18, 7), Gap(21, 0, 22, 2)])
     assert found == [Gap(10, 5, 20, 7), Gap(21, 0, 22, 2), Gap(30, 0, 40, 9)]
 
 
@@ -70,7 +70,7 @@ def test_what_was_pending_when_the_file_was_asked_is_still_lacking() -> None:
     pending = lacks.pending()
     lacks.writing, lacks.unwritten = lacks.unwritten, []
     lacks.writing = []  # written, after the file was asked
-    lacks.learn([], pending)
+    lacks.update_from_file([], pending)
     assert lacks.gaps == [Gap(1, 0, 10, 1)]
-    lacks.learn([Gap(5, 2, 10, 1)], [])
+    lacks.update_from_file([Gap(5, 2, 10, 1)], [])
     assert lacks.gaps == [Gap(5, 2, 10, 1)]

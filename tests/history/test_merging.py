@@ -15,7 +15,7 @@ from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, PastAttempt
 from cluster.history.chunks import merging
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.history.chunks.inserts import BAND_BITS, Inserts
+from cluster.history.chunks.inserts import BAND_BITS, ChunkInserter
 from cluster.history.chunks.merging import Merger
 from cluster.history.pruning_and_merging import Maintenance
 from cluster.history.record_types import HistoryError, Query
@@ -165,7 +165,7 @@ def test_a_failure_in_between_leaves_the_old_chunks(
         raise sqlite3.OperationalError("database or disk is full")
 
     with monkeypatch.context() as broken:
-        broken.setattr(Inserts, "done", fail)
+        broken.setattr(ChunkInserter, "done", fail)
         with pytest.raises(sqlite3.OperationalError):
             merge(path, store)
     assert chunks(store) == before
@@ -220,10 +220,10 @@ async def test_a_peer_goes_on_fetching_while_chunks_are_merged(
     target.skip_to(len(jobs), NOW_MS + HOUR_MS)
     await target.flushed(len(jobs))
     pieces = 0
-    while target.lacks:
-        gap = target.lacks[0]
-        sealed = await source.exchange.offer(seal, gap.start, gap.last_index, 0)
-        await target.exchange.take(seal, gap.start, sealed)
+    while target.gaps:
+        gap = target.gaps[0]
+        sealed = await source.exchange.next_message(seal, gap.start, gap.last_index, 0)
+        await target.exchange.store_message(seal, gap.start, sealed)
         pieces += 1
         if pieces == 2:
             tidy(source)

@@ -33,7 +33,7 @@ async def test_a_file_that_was_cut_is_replaced_and_what_it_had_is_lacking(
         os.truncate(f"{path}{name}", 0)
     assert await history.lookup(9) is None
     assert not history.is_complete
-    assert [gap.entries for gap in history.lacks] == [(1, 1 + ROWS)]
+    assert [gap.entries for gap in history.gaps] == [(1, 1 + ROWS)]
     assert told == [1]
     history.add(50, lot([job(50, 50)]))
     await history.flushed(50)
@@ -41,5 +41,5 @@ async def test_a_file_that_was_cut_is_replaced_and_what_it_had_is_lacking(
     assert [row.job_id for row in await history.list()] == [50]
     await history.close()
     again = History.open(path, 0)
-    assert [gap.entries for gap in again.lacks] == [(1, 1 + ROWS)]
+    assert [gap.entries for gap in again.gaps] == [(1, 1 + ROWS)]
     await again.close()

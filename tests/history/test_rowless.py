@@ -81,4 +81,4 @@ def test_columns_are_the_same_as_of_rows(seed: int, ends_in_order: bool) -> None
     cut = len(rows) // 3
     assert _encoded(rowless, cut) == _encoded(rows, cut)
     some = range(1, len(rows), 2)
-    assert _encoded(rowless.only(some), 9) == _encoded(rows.only(some), 9)
+    assert _encoded(rowless.select(some), 9) == _encoded(rows.select(some), 9)

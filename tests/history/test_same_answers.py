@@ -126,8 +126,8 @@ def count(store: Store) -> None:
     for counted in TotalsAggregator(store.db, store.chunk).steps():
         if counted is not None:
             booking.write_totals(store.db, *counted)
-    while found := postings.unposted(store.db):
-        postings.post(store.db, *found)
+    while found := postings.pending_postings(store.db):
+        postings.write_postings(store.db, *found)
 
 
 def check(store: Store, expected: list[FinishedJob]) -> None:
@@ -159,7 +159,7 @@ def test_chunks_of_columns_answer_as_single_rows_do(
         count(in_two)
         in_two.write(ended(rows[cut:]), 9, durable=False)
         check(in_two, expected)
-        assert len(in_two.without_known(ended(rows))) == 0
+        assert len(in_two.without_stored(ended(rows))) == 0
         at_once.close()
         in_two.close()
 

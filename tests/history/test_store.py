@@ -122,12 +122,12 @@ async def test_a_damaged_chunk_is_set_aside_and_what_it_held_is_lacking(path: Pa
     rot(path, "rows = x'00' WHERE first_index = 6")
     assert [row.job_id for row in await history.list()] == [3 * BAND, 1]
     assert await history.lookup(2 * BAND) is None
-    assert list(history.lacks) == [Gap(6, 0, 6, 6)]
+    assert list(history.gaps) == [Gap(6, 0, 6, 6)]
     assert (history.stats()["chunks_damaged"], told) == (1, [1])
     assert [each.read_bytes() for each in path.parent.glob("*.damaged-chunk-*")] == [b"\0"]
     await history.close()
     history = History.open(path, 0)
-    assert list(history.lacks) == [Gap(6, 0, 6, 6)]
+    assert list(history.gaps) == [Gap(6, 0, 6, 6)]
     await history.close()
 
 
@@ -141,7 +141,7 @@ async def test_a_replay_goes_on_beside_a_damaged_chunk(path: Path) -> None:
     history.add(5, lot([job(1, 5)]))
     await history.flushed(5)
     assert await history.lookup(1) == job(1, 5)
-    assert list(history.lacks) == [Gap(5, 0, 5, 0)]
+    assert list(history.gaps) == [Gap(5, 0, 5, 0)]
     await history.close()
 
 

@@ -22,7 +22,12 @@ from cluster.history.hourly_and_daily_totals import (
     Total,
     TotalsAggregator,
 )
-from cluster.history.pruning_and_merging import HURRIED_REST, MERGE_REST, PRUNE_REST, Maintenance
+from cluster.history.pruning_and_merging import (
+    FAST_PAUSE_FACTOR,
+    MERGE_PAUSE_FACTOR,
+    PRUNE_PAUSE_FACTOR,
+    Maintenance,
+)
 from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
 from cluster.machine.effects import UNDONE
@@ -68,7 +73,7 @@ def test_each_end_of_a_job_is_counted_however_soon_it_came_back(
         store.write(ended(ends[:3]), 3, durable=False)
     for _ in range(1 + is_replay):
         once = ended(ends)
-        store.write(store.without_known(once) if is_replay else once, 8, durable=False)
+        store.write(store.without_stored(once) if is_replay else once, 8, durable=False)
     _work(Merger(store, store, DAY_MS))
     assert {key.status: total.jobs for key, total in _sums(store).items()} == {
         "failed": 3, "cancelled": 2, "completed": 2,
@@ -118,11 +123,11 @@ def test_sums_of_what_was_just_written_are_those_of_the_file(store: Store, seed:
                 rows[3], paid=7, attempts=(PastAttempt(1, 1, NOW_MS, NOW_MS + 5, "x"),)
             )
         store.write(ended(rows), first, durable=False)
-    assert 0 < len(store.fresh) < 10
+    assert 0 < len(store.recent_chunks) < 10
 
-    found = [*TotalsAggregator(store.db, store.chunk, store.fresh.take).steps()]
+    found = [*TotalsAggregator(store.db, store.chunk, store.recent_chunks.take).steps()]
     assert found == [*TotalsAggregator(store.db, store.chunk).steps()] != []
-    assert not len(store.fresh)
+    assert not len(store.recent_chunks)
 
 
 def test_what_no_sum_has_yet_is_known(tmp_path: Path, store: Store) -> None:
@@ -138,16 +143,16 @@ def test_who_asks_has_the_others_counted_sooner(tmp_path: Path, store: Store) ->
     for start in range(1, 50, 5):  # a chunk each
         store.write(ended(_rows(start, 5)), start + 5, durable=False)
     upkeep = Maintenance(tmp_path / "history.sqlite", store, 0, ManualClock(NOW_MS))
-    assert upkeep.step() == PRUNE_REST
-    assert upkeep.step() == MERGE_REST
+    assert upkeep.step() == PRUNE_PAUSE_FACTOR
+    assert upkeep.step() == MERGE_PAUSE_FACTOR
     upkeep.speed_up()
-    assert upkeep.step() == HURRIED_REST < MERGE_REST
+    assert upkeep.step() == FAST_PAUSE_FACTOR < MERGE_PAUSE_FACTOR
     upkeep.close()
 
 
 def test_durations_are_known_to_a_tenth(store: Store) -> None:
-    total = Total(spread=hourly_and_daily_totals.spread_of([10, 20, 1_000]), longest_ms=1_000)
-    total.add(Total(spread=hourly_and_daily_totals.spread_of([10, 1_000]), longest_ms=1_000))
+    total = Total(spread=hourly_and_daily_totals.histogram_of([10, 20, 1_000]), longest_ms=1_000)
+    total.add(Total(spread=hourly_and_daily_totals.histogram_of([10, 1_000]), longest_ms=1_000))
     assert total.quantile_ms(0.5) == pytest.approx(20, rel=0.1)
     assert total.quantile_ms(1) == pytest.approx(1_000, rel=0.1)
     assert Total().quantile_ms(0.5) is None
@@ -160,9 +165,9 @@ def test_a_queue_and_a_name_that_never_met_are_not_searched_for(
     store.write(ended(_rows(1, 50)), 50, durable=False)
     _work(merger)
     wanted = Query(queue="mail", name="z")
-    assert hourly_and_daily_totals.none_to(store.db, "mail", "a") == 0
+    assert hourly_and_daily_totals.no_match_up_to(store.db, "mail", "a") == 0
     assert (
-        hourly_and_daily_totals.none_to(store.db, "mail", "z") == 1
+        hourly_and_daily_totals.no_match_up_to(store.db, "mail", "z") == 1
     )  # the whole file, which has one chunk
     assert store.page(wanted, 100, 9) == ([], None)
     late = job(51, 51, "failed", name="z", queue="mail", finished_ms=NOW_MS)
@@ -257,7 +262,7 @@ def test_what_was_undone_is_as_if_it_had_not_ended(tmp_path: Path, seed: int) ->
         at = 0
         while at < len(rows):
             part = rows[at : at + rng.randrange(1, 150)]
-            store.write(store.without_known(ended(part)), part[-1].index, durable=False)
+            store.write(store.without_stored(ended(part)), part[-1].index, durable=False)
             if rng.random() < 0.5:
                 _work(merger)
             at += rng.randint(1, len(part))
@@ -284,10 +289,10 @@ def test_sums_know_when_jobs_came_and_how_often_they_were_tried(
     ]  # fmt: skip
     store.write(ended(rows), 2, durable=False)
     _work(merger)
-    (hour,) = hourly_and_daily_totals.stored(store.db, HOUR_MS, NOW_MS - 1, "task")
+    (hour,) = hourly_and_daily_totals.read_encoded(store.db, HOUR_MS, NOW_MS - 1, "task")
     ((_, total),) = hour.sums()
     assert total.tries == RetryTotals(1, 1, 2_000, 5_000)
     assert total.busy_ms == 4_000
     assert total.due == {(NOW_MS - HOUR_MS) // DUE_STEP_MS: 1, NOW_MS // DUE_STEP_MS: 1}
-    (day,) = hourly_and_daily_totals.stored(store.db, DAY_MS, NOW_MS - 1, "task")
+    (day,) = hourly_and_daily_totals.read_encoded(store.db, DAY_MS, NOW_MS - 1, "task")
     assert [total.due for _, total in day.sums()] == [None]

@@ -10,7 +10,7 @@ from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
 from cluster.machine.durable.step_journal import (
     CLEAN_UP,
-    OWN,
+    SELF_SAVED_KINDS,
     AdvanceFunctions,
     Await,
     Begin,
@@ -30,7 +30,7 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.state import State
 
 
@@ -45,7 +45,7 @@ def function(state: State, m: Move) -> c.Command:
         said = row.move_number if row.attempt == job.attempt else 0
         who = job.id, job.attempt + (m.b == 7), said + 1 - (m.c == 7)
         if m.c % 4 == 0:
-            told = sum(record.kind not in OWN for record in row.records)
+            told = sum(record.kind not in SELF_SAVED_KINDS for record in row.records)
             moves.append(Leave(*who, told + (m.d == 7), later(state, m.d)))
         elif m.c == 5 and row.waits:
             moves.append(Close(*who, row.waits[0].number))
@@ -85,7 +85,7 @@ def mailbox(state: State, m: Move) -> c.Command:
         who = job.id, job.attempt, (row.move_number if row.attempt == job.attempt else 0) + 1
         box = state.tables.mailboxes.by_job.get(job.id)
         message_id = next(iter(box.received), 0) if box else 0
-        receive = Await(*who, Wait(who[2], b'"r"', later(state, m.d), (MAILBOX + topic,)))
+        receive = Await(*who, Wait(who[2], b'"r"', later(state, m.d), (TOPIC_PREFIX + topic,)))
         moves: list[JournalOperation] = [
             Reply(*who, message_id, b"1" * (1 + m.d), m.d == 7), Publish(*who, topic, b"1" * m.a),
             CloseMailbox(*who), GiveBack(*who, message_id, m.d % 3 * (m.a % 2)), *[receive] * 4,

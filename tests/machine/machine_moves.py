@@ -64,7 +64,7 @@ from cluster.machine.jobs.keys.limit_key_table import (
     KeyJobs,
     KeySet,
 )
-from cluster.machine.jobs.keys.outbox_deduplication import counted_key
+from cluster.machine.jobs.keys.outbox_deduplication import numbered_key
 from cluster.machine.jobs.links.commands import AssignNext, Callback, Dependency, LinkedGroup
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import NO_RATE, rate_of
@@ -107,7 +107,7 @@ def _submit(state: State, m: Move) -> c.Command:
         groups.append(_group(state, Move(m.kind, m.b, m.a, m.d, m.c)))
     key = ("", "", "", "k1", "k2")[m.b % 5]
     if m.b % 7 == 6:  # of a relay, which counts up but for repetitions
-        key = counted_key(("r1", "r2", "red.r1")[m.d % 3], m.c % 4 + len(state.tables.jobs) // 4)
+        key = numbered_key(("r1", "r2", "red.r1")[m.d % 3], m.c % 4 + len(state.tables.jobs) // 4)
     if m.c % 3 == 2 and groups[0].unique_keys is None:
         fields = msgspec.structs.astuple(groups[0])
         priorities = bytes(1 + (m.b + n) % 10 for n in range(len(groups[0].payloads)))

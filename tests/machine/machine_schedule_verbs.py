@@ -7,7 +7,7 @@ from machine_story import Args, Story, show_event, verb
 from cluster.machine import calendars as machine_calendars
 from cluster.machine import commands as c
 from cluster.machine import views
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.schedule_timing_types import Missed, Plan, Trigger
@@ -174,7 +174,7 @@ def calendars(story: Story, args: Args) -> str:
     return (
         "\n".join(
             f"{each.name} version={each.version} days={list(each.days)} users={sorted(each.users)}"
-            for each in at_once(machine_calendars.calendars(story.state, "", 1_000))
+            for each in run_to_end(machine_calendars.calendars(story.state, "", 1_000))
         )
         or "none"
     )

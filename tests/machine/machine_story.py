@@ -32,7 +32,7 @@ from cluster.machine.command_results import (
 from cluster.machine.commands import Batch, Command, Unreadable, decode_batch, encode_batch
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.recent_history import LAUNCHES
+from cluster.machine.schedules.recent_history import LAUNCH_KINDS
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
 
@@ -197,7 +197,7 @@ def _show_schedules(effects: Effects) -> Iterator[str]:
     for schedule_id, due_ms in effects.schedules_due:
         yield f"  due {schedule_id} at {due_ms}"
     for schedule_id, event in effects.schedule_events:
-        if event.kind not in LAUNCHES and event.kind not in TOLD_BY_COMMANDS:
+        if event.kind not in LAUNCH_KINDS and event.kind not in TOLD_BY_COMMANDS:
             yield f"  {schedule_id} {show_event(event)}"
     if effects.calendars_changed:
         yield "  calendars " + " ".join(effects.calendars_changed)

@@ -12,7 +12,7 @@ from cluster.machine.command_results import Numbered, Undone
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.undo.job_restoration import can_foresee, predict_unrestorable
+from cluster.machine.undo.job_restoration import is_dry_run_reliable, predict_unrestorable
 from cluster.machine.undo.log import BeginUndo, Undo
 
 
@@ -40,10 +40,12 @@ def opened(state: State) -> int:
 def undo_all(state: State, undo_id: int, *completed: int) -> dict[int, int]:
     """By job: 0, or why not."""
     codes: dict[int, int] = {}
-    pages = state.tables.undo_log.open_pages(undo_id)
-    warned = {i for page in pages if can_foresee(pages) for i in predict_unrestorable(state, page)}
+    pages = state.tables.undo_log.restorable_pages(undo_id)
+    warned = {
+        i for page in pages if is_dry_run_reliable(pages) for i in predict_unrestorable(state, page)
+    }
     for _ in range(2):  # some wait for others
-        pages = state.tables.undo_log.open_pages(undo_id)
+        pages = state.tables.undo_log.restorable_pages(undo_id)
         for page in pages:
             (result,) = tell(state, Undo(undo_id, page.number, [*completed]), later_ms=0)
             assert isinstance(result, Undone)

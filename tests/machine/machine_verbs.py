@@ -15,7 +15,7 @@ from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGrou
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import PARTS, Wants
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 
 ON_CONFLICT = {"return": 0, "reject": 1, "replace": 2}
 
@@ -132,7 +132,9 @@ def worker(story: Story, args: Args) -> str:
 @verb
 def submit_placed(story: Story, args: Args) -> str:
     """`submit_placed mail n=3 resources=gpu:2 requires=zone:eu avoids=zone:us`"""
-    amounts = tuple((name, int(n) * PARTS) for name, n in _pairs(args.text("resources")).items())
+    amounts = tuple(
+        (name, int(n) * AMOUNT_SCALE) for name, n in _pairs(args.text("resources")).items()
+    )
     requires, avoids = (tuple(_pairs(args.text(each)).items()) for each in ("requires", "avoids"))
     group = _group(args, args.words[0])
     keys = KeySet((), Wants(amounts, requires, avoids))

@@ -24,7 +24,7 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitWorkflow,
     Wait,
-    outcome_of,
+    outcome_ref,
 )
 from cluster.machine.workflows.output_conditions import Condition
 
@@ -56,7 +56,7 @@ def workflow(state: State, m: Move) -> c.Command:
         needs=(None, Needs(("a",)), Needs((), KeySet((JobKey("k", "v"),)), NOTES))[m.a % 3],
     )  # fmt: skip
     edges = Edge(0, ENDS[m.b % 3]), Edge(1, ENDS[m.d % 3], m.a % 2)
-    last = StepPlan("c", spec_of(m.c), (b"", b""), (outcome_of(1),), edges, m.b % 3, undo=undo)
+    last = StepPlan("c", spec_of(m.c), (b"", b""), (outcome_ref(1),), edges, m.b % 3, undo=undo)
     each = StepPlan("d", spec_of(m.d), (b"", b""), (ITEM,), (Edge(2),), each=0)
     key = ("", "", "night")[m.c % 3]
     wait = Wait(("", "paid", "paid")[m.c % 3], (900, 5_000, 0)[m.d % 3] or 2_500 * (m.c % 3 == 0),

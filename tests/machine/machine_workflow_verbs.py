@@ -19,7 +19,7 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitWorkflow,
     Wait,
-    outcome_of,
+    outcome_ref,
 )
 
 EDGES = {"": "success", "!": "failure", "?": "ended"}
@@ -40,7 +40,7 @@ def plan_of(word: str, names: list[str]) -> StepPlan:
         source, _, at_least = text.partition(">")
         on = source[-1] if source[-1] in "!?" else ""
         edges.append(Edge(names.index(source.rstrip("!?")), EDGES[on], int(at_least or 0)))  # type: ignore[arg-type]
-    told = [] if name.endswith("+") else [outcome_of(edge.step) for edge in edges]
+    told = [] if name.endswith("+") else [outcome_ref(edge.step) for edge in edges]
     inputs: tuple[int, ...] = (ITEM,) if each else tuple(told)
     source_step = names.index(each) if each and not each.startswith("[") else None
     if source_step is not None:

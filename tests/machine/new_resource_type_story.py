@@ -85,7 +85,7 @@ def main() -> None:
 
     keys: Any = SimpleNamespace(
         owner_of=lambda name: name.partition(".")[0],
-        sealing=lambda queue: Envelopes("red", b"k" * 64) if queue == "red." else None,
+        cipher_for_sealing=lambda queue: Envelopes("red", b"k" * 64) if queue == "red." else None,
     )
     sealer = Sealer(cast(Any, SimpleNamespace(state=state, feature_level=state.level)))
     sealer.data_keys = keys

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.access import api_keys
-from cluster.machine.access.api_keys import KEPT_EXPIRED_MS, Key, Role
+from cluster.machine.access.api_keys import EXPIRED_KEY_RETENTION_MS, Key, Role
 from cluster.machine.access.secrets import SetSecret
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
 from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
@@ -97,7 +97,7 @@ def test_keys_that_expired_long_ago_make_room() -> None:
     tell(state, api_keys.AddKey(key("k2", expires_ms=10)), after_ms=20)
     tell(state, api_keys.AddKey(key("k3")))
     assert len(state.tables.keys) == 3
-    tell(state, api_keys.AddKey(key("k4")), after_ms=KEPT_EXPIRED_MS)
+    tell(state, api_keys.AddKey(key("k4")), after_ms=EXPIRED_KEY_RETENTION_MS)
     assert state.tables.keys.find("k2") is None
 
 

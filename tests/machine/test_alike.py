@@ -140,7 +140,7 @@ class Story:
 
     def _undo(self) -> None:
         for undo_id in self._undos[-2:]:
-            for page in self.state.tables.undo_log.open_pages(undo_id):
+            for page in self.state.tables.undo_log.restorable_pages(undo_id):
                 self._tell(Undo(undo_id, page.number))
 
     def _assign(self) -> None:

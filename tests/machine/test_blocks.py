@@ -196,9 +196,9 @@ def test_jobs_leave_a_block_in_one_run_also_when_the_newest_come_first(
     tell(state, submit(500, at_ms=5_000))
     wanted = JobFilter("pending")
     ids = views.job_ids(state, wanted, 0, 100)
-    assert views.still_fitting(state, ids or [], wanted) == [*range(500, 400, -1)]
+    assert views.still_matching(state, ids or [], wanted) == [*range(500, 400, -1)]
     assert not list(state.tables.jobs.all_rows())
-    rows = state.own_all(ids or [])
+    rows = state.mutable_jobs(ids or [])
     assert [row.id for row in rows if row is not None] == ids
     assert runs == [100]
     assert len(state.timers.wheel) == 2

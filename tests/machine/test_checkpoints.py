@@ -129,7 +129,7 @@ def test_lost_workers_use_up_no_retry_of_a_job_that_comes_further(
         assert save(state, b"%d" % attempt, attempt) == []
         save(state, b"%d" % attempt, attempt)  # said again: no further than before
         twin = snapshot.load([dump(state)])
-        assert twin.tables.checkpoints.was_moved_by(1, attempt)
+        assert twin.tables.checkpoints.was_advanced_by(1, attempt)
         next_worker(state, attempt)
     assert (state.tables.jobs[1].failures, 2 in state.tables.dead) == (0, True)
     save(state, b"5", 5)

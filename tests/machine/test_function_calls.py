@@ -12,10 +12,10 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import PerJob, Rejected, Result
 from cluster.machine.durable.step_journal import (
-    BROKEN,
     COMPLETED,
     ENDED,
     FAILED,
+    JOB_UNSUCCESSFUL,
     AdvanceFunctions,
     Call,
     Close,
@@ -144,7 +144,7 @@ def test_a_call_is_one_job_as_urgent_as_its_caller_and_wakes_it(cluster: Cluster
     assert jobs[1].state == lifecycle.RETRYING
     cluster.tell(c.ChangeJob(1, c.JobChanges(priority=1)))
     assert [job.id for job in cluster.fail(2).jobs_ready] == [1], "it has left, and comes back"
-    assert cluster.records() == [(b"b", ENDED, "done"), (b"a", BROKEN, None)]
+    assert cluster.records() == [(b"b", ENDED, "done"), (b"a", JOB_UNSUCCESSFUL, None)]
 
 
 def test_open_calls_are_cancelled_with_the_caller_wherever_it_is(cluster: Cluster) -> None:

@@ -158,7 +158,7 @@ class Life:
             wait = waits.get(step.name)
             if wait is not None:
                 if 0 < wait.due_ms <= self.state.now_ms:
-                    moves.append(Save(*who, Record(step.name, records.MISSED), wait.number))
+                    moves.append(Save(*who, Record(step.name, records.WAIT_TIMED_OUT), wait.number))
             elif step.events:
                 due_ms = step.due_ms and self.state.now_ms + step.due_ms
                 number = job.attempt * 1_000 + who[2]

@@ -53,7 +53,7 @@ def test_a_function_with_steps_goes_on_at_any_release(leaves: bool) -> None:
     if leaves:
         wait = Wait(1, b'"b"', 9_000)
         cluster.tell(AdvanceFunctions(1, [Await(2, 1, 2, wait), Leave(2, 1, 3, 0, 9_000)]))
-        assert cluster.state.tables.functions.is_away(2, 1)
+        assert cluster.state.tables.functions.is_suspended(2, 1)
         cluster.tell(c.ReleaseJobs(1, [1, 3], [1, 1]))
     else:
         cluster.tell(c.RemoveWorker(1, True, "gone"))

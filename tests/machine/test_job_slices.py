@@ -121,9 +121,9 @@ def _check_taken(state: State, taken: list[Job], *, is_looked_at: bool) -> None:
         held = [job for job in taken if job.state == lifecycle.RUNNING]
         held = [job for job in held if job.worker_id == worker_id]
         if held:
-            assert jobs.all_run_at(worker_id, held)
-            assert not jobs.all_run_at(worker_id, [copy(job) for job in held])
-            assert not jobs.all_run_at(worker_id + 1, held)
+            assert jobs.all_running_on(worker_id, held)
+            assert not jobs.all_running_on(worker_id, [copy(job) for job in held])
+            assert not jobs.all_running_on(worker_id + 1, held)
     for job in taken if is_looked_at else ():
         assert jobs.get(job.id) is job or lifecycle.is_finished(job.state)
 

@@ -22,7 +22,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
 from cluster.machine.jobs.storage.submit_commands import (
-    FOLLOWING,
+    IN_ORDER_POLICIES,
     ON_CONFLICT_AFTER,
     ON_CONFLICT_IN_ORDER,
     ON_CONFLICT_IN_STRICT_ORDER,
@@ -87,7 +87,11 @@ class Life:
             fields = (spec, payloads, due_ms, expires_ms, deadline_ms, keys, mode, ttl_ms)
             if is_linked:
                 locks = rng.choice(((), ("db",)))
-                live = [*self.state.tables.jobs] if name == "any" and mode not in FOLLOWING else []
+                live = (
+                    [*self.state.tables.jobs]
+                    if name == "any" and mode not in IN_ORDER_POLICIES
+                    else []
+                )
                 waits_for = tuple(Dependency(i) for i in self.some(live)[: rng.randrange(3)])
                 groups.append(LinkedGroup(*fields, waits_for, locks=locks))
             else:
@@ -172,7 +176,7 @@ class Life:
             begun = [
                 i
                 for i in (live if key.startswith("replaced") else ids)
-                if not tables.dependents.before(i) or i in tables.stopping.by_job
+                if not tables.dependents.predecessor(i) or i in tables.stopping.by_job
             ]
             if key.startswith("any"):
                 continue  # some wait for jobs of other keys, and for those alone
@@ -208,7 +212,7 @@ class Life:
                 running
                 or tables.dead
                 or any(
-                    job.state == lifecycle.READY or job.run_at_ms < lifecycle.FOR_JOBS_MS
+                    job.state == lifecycle.READY or job.run_at_ms < lifecycle.BLOCKED_DUE_MS
                     for job in tables.jobs.values()
                 )
             ), f"{[*tables.jobs]} wait for ever"

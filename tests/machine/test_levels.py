@@ -20,7 +20,7 @@ from cluster.machine.feature_level_support import (
     COMMAND_LEVELS,
     HIGHEST_LEVEL,
     LEVEL_4,
-    Support,
+    LevelSupport,
 )
 from cluster.machine.limits.table import Subject
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -64,7 +64,7 @@ def test_every_field_has_a_level() -> None:
     known = {f"{name}.{field}" for name in structs for field in structs[name].__struct_fields__}
     first = {f"{name}.{field}" for name, fields in FIRST_FIELDS.items() for field in fields}
     later = {field for field in known - first if field.partition(".")[0] in FIRST_FIELDS}
-    assert later <= set(feature_level_support.FIELDS) <= known - first
+    assert later <= set(feature_level_support.FIELD_LEVELS) <= known - first
 
 
 def test_every_command_of_the_first_release_is_known_at_its_level() -> None:
@@ -119,16 +119,16 @@ def test_a_snapshot_keeps_the_level_and_one_of_a_higher_level_is_refused() -> No
 
 
 def test_members_tell_what_they_support() -> None:
-    support = Support(5, 2, held=4, born=5)
-    assert Support.read(support.meta()) == support
-    assert Support.read({"levels": "5 2 4 5 9"}) == support  # a later release says more
+    support = LevelSupport(5, 2, held=4, born=5)
+    assert LevelSupport.read(support.meta()) == support
+    assert LevelSupport.read({"levels": "5 2 4 5 9"}) == support  # a later release says more
     assert (
         support.highest_allowed,
-        Support(3).highest_allowed,
-        Support(3, held=9).highest_allowed,
+        LevelSupport(3).highest_allowed,
+        LevelSupport(3, held=9).highest_allowed,
     ) == (4, 3, 3)
     for meta in ({}, {"levels": ""}, {"levels": "5"}, {"levels": "a b c d"}):
-        assert Support.read(meta) is None
+        assert LevelSupport.read(meta) is None
 
 
 def test_a_new_cluster_of_this_level_and_one_from_a_snapshot_hold_the_same_limits() -> None:
@@ -146,8 +146,8 @@ def test_a_new_cluster_of_this_level_and_one_from_a_snapshot_hold_the_same_limit
 def test_a_table_counts_in_the_digest_from_its_own_level_on() -> None:
     """Releases that know different tables stay equal until the cluster is raised."""
     state = State()
-    counts = state.tables.rare_counts(HIGHEST_LEVEL)
+    counts = state.tables.digest_row_counts(HIGHEST_LEVEL)
     later = state.tables.calendars
     state.tables.by_level.append((HIGHEST_LEVEL + 1, later))
-    assert state.tables.rare_counts(HIGHEST_LEVEL) == counts
-    assert state.tables.rare_counts(HIGHEST_LEVEL + 1) == [*counts, len(later)]
+    assert state.tables.digest_row_counts(HIGHEST_LEVEL) == counts
+    assert state.tables.digest_row_counts(HIGHEST_LEVEL + 1) == [*counts, len(later)]

@@ -22,7 +22,7 @@ from cluster.machine.command_results import (
 )
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.step_journal import (
-    MISSED,
+    WAIT_TIMED_OUT,
     AdvanceFunctions,
     Await,
     Call,
@@ -32,7 +32,7 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.feature_level_support import LEVEL_4, LEVEL_5, LEVEL_10, LEVEL_11, LEVEL_12
-from cluster.machine.ids_after_restore import CLOCK_MAX_MS, PLACES, opening
+from cluster.machine.ids_after_restore import CLOCK_MAX_MS, SKIP_FACTOR_MAX, initial_commands
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -81,7 +81,7 @@ def restored(life: str, clock_ms: int = 0, of: bytes | None = None, level_max: i
     state = snapshot.load([of or backup()])
     detach(state, level_max=level_max)
     state = snapshot.load([dump(state)])  # as it is planted
-    assert tell(state, *opening(state, life, (), clock_ms)) == [DONE]
+    assert tell(state, *initial_commands(state, life, (), clock_ms)) == [DONE]
     return snapshot.load([dump(state)])
 
 
@@ -144,7 +144,7 @@ def test_a_job_that_lost_its_worker_before_is_not_blamed_for_the_end_of_its_clus
 
 
 def test_functions_wait_and_end_whatever_numbers_a_life_has() -> None:
-    state = restored(f"{PLACES - 1:x}", CLOCK_MAX_MS - 1)
+    state = restored(f"{SKIP_FACTOR_MAX - 1:x}", CLOCK_MAX_MS - 1)
     tell(state, c.RaiseLevel(LEVEL_10), c.SubmitJobs([c.JobGroup(SPEC, [b"new"])]))
     new = state.next_job_id - 1
     called = LinkedGroup(SPEC, [b"1"])
@@ -154,7 +154,7 @@ def test_functions_wait_and_end_whatever_numbers_a_life_has() -> None:
         moves = [
             Await(job_id, attempt, 1, Wait(wait + 1, b'"ok"'), asked),
             Await(job_id, attempt, 2, Wait(wait + 2, b'"sent"', 9)),
-            Save(job_id, attempt, 3, Record(b'"sent"', MISSED), wait + 2),
+            Save(job_id, attempt, 3, Record(b'"sent"', WAIT_TIMED_OUT), wait + 2),
             Call(job_id, attempt, 4, Wait(wait + 3, b'"called"'), [called]),
             Await(job_id, attempt, 5, Wait(wait + 4, b'"left"')),
             Close(job_id, attempt, 6, wait + 4),
@@ -167,11 +167,11 @@ def test_functions_wait_and_end_whatever_numbers_a_life_has() -> None:
 
 def test_a_life_begins_once() -> None:
     state = restored("01")
-    assert opening(state, "02", (), NOW_MS) == []
-    before = state.next_job_id, state.counts_from
+    assert initial_commands(state, "02", (), NOW_MS) == []
+    before = state.next_job_id, state.versions_from
     assert tell(state, c.BeginLife(1, 1)) == [DONE]  # of a leader that did not know
     assert tell(state, BeginFencedLife(1, 1, 1, 1)) == [DONE]
-    assert before == (state.next_job_id, state.counts_from)
+    assert before == (state.next_job_id, state.versions_from)
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ def test_a_bound_of_the_level_holds_in_a_restored_cluster(level_max: int, level:
 
 def test_a_cluster_that_was_never_restored_counts_from_one() -> None:
     state = State()
-    assert opening(state, "01", (), NOW_MS) == []
+    assert initial_commands(state, "01", (), NOW_MS) == []
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1"])]), put(b"first"))
     assert assigned(state, 1) == {1: 1}
     assert state.tables.schedules["s"].version == 1

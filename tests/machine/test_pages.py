@@ -64,7 +64,7 @@ def test_jobs_on_both_sides_of_an_edge_are_run_and_completed_together() -> None:
     apply(state, replay.entry(AssignJobs(replay.WORKER_ID, ids)))
     rows = state.tables.jobs.rows_of(ids)
     assert [row.id for row in rows] == ids
-    assert state.tables.jobs.all_run_at(replay.WORKER_ID, rows[:300])
+    assert state.tables.jobs.all_running_on(replay.WORKER_ID, rows[:300])
     check(snapshot.load(snapshot.dump(state)))
     done = CompleteJobs(replay.WORKER_ID, ids, [1] * len(ids))
     assert apply(state, replay.entry(done))[0] == [NONE_REFUSED]

@@ -17,7 +17,7 @@ from cluster.machine.durable import table as functions
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
 from cluster.machine.durable.step_journal import (
     ANSWER,
-    SILENCE,
+    QUESTION_TIMED_OUT,
     AdvanceFunctions,
     Await,
     Leave,
@@ -102,7 +102,7 @@ def test_it_ends_with_its_time_and_with_its_job(state: State) -> None:
     assert ask(state, 1, 1, attempt=2) == 0
     assert len(questions(state).open) == 1
     (wait,) = state.tables.functions.by_job[1].waits
-    record = Save(1, 2, 2, Record(b'"q1"', SILENCE), wait.number)
+    record = Save(1, 2, 2, Record(b'"q1"', QUESTION_TIMED_OUT), wait.number)
     tell(state, AdvanceFunctions(1, [record]))
     assert not questions(state).open
 

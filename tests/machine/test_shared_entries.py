@@ -111,7 +111,7 @@ def lifecycle_move(state: State, rng: random.Random) -> Commands:
         moves += [[BeginUndo("retry"), c.RetryJobs([job_id], undo_id=undo_id)]] * 3
         moves.append([BeginUndo("purge"), c.PurgeDead([job_id], undo_id)])
     log = tables.undo_log
-    pages = [page for undo_id in log.pages for page in log.open_pages(undo_id)]
+    pages = [page for undo_id in log.pages for page in log.restorable_pages(undo_id)]
     moves += [[Undo(page.undo_id, page.number)] for page in pages[-2:]] * 2
     return rng.choice(moves)
 

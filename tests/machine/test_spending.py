@@ -85,7 +85,7 @@ def test_a_dead_letter_that_comes_back_by_an_undo_has_cost_what_it_had(
     (undo_id,) = state.tables.undo_log.entries
     state, _ = tell(state, 2 + HOUR_MS, deed([1], undo_id=undo_id))
     assert not state.tables.spending
-    (page,) = state.tables.undo_log.open_pages(undo_id)
+    (page,) = state.tables.undo_log.restorable_pages(undo_id)
     assert len(msgspec.msgpack.decode(page.data)) == (10 if level >= LEVEL_11 else 9)
     state, _ = tell(state, 3 + HOUR_MS, Undo(undo_id, 0))
     view = views.job(state, 1)

@@ -22,7 +22,7 @@ from cluster.machine import cells, invariants, snapshot
 from cluster.machine import commands as c
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.apply import apply
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import KINDS, Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -31,8 +31,8 @@ from cluster.machine.splits import BeginSplit, CancelSplit, DropMoved, EndSplit,
 from cluster.machine.splitting.cross_tenant_references import find_crossings
 from cluster.machine.splitting.reducers import found_cell
 from cluster.machine.splitting.tenant_removal import (
-    KEPT,
-    REMOVED,
+    KEPT_SECTIONS,
+    REMOVAL_STEPS,
     keep_only_tenants,
     remove_tenants,
 )
@@ -87,7 +87,7 @@ class Replica:
 
     def restart(self) -> None:
         self.state = snapshot.load([self._snapshot])
-        self.state.own_folder = lambda: self._folder
+        self.state.data_folder = lambda: self._folder
         if not self._fast_paths:
             self.state.switch_off_fast_paths()
         for entry in self._log:
@@ -144,9 +144,9 @@ class Run:
     def work(self, tenant: str, batches: int) -> None:
         """Run random commands that see only this tenant's part of the state."""
         own = clone(self.state)
-        if any(at_once(find_crossings(own, [each])) for each in (MOVED, STAYING)):
+        if any(run_to_end(find_crossings(own, [each])) for each in (MOVED, STAYING)):
             return  # A random command has connected two parts, so there is no such view.
-        at_once(
+        run_to_end(
             keep_only_tenants(own, [tenant]) if tenant else remove_tenants(own, [MOVED, STAYING])
         )
         invariants.check(own)
@@ -216,7 +216,7 @@ def run_seed(seed: int) -> str:
         late = SplitOff(1, ("new1", "new2"))
         assert run.commit(BEGIN, CancelSplit("c2"), late, EndSplit(1))[0][2] is Rejected.UNKNOWN
     assert run.commit(BEGIN, cells.PutCell("c2", ("http://c2",), True, "home"))[0] == [DONE, DONE]
-    life = run.state.first_own_id
+    life = run.state.first_id_after_restore
     run.work(run.rng.choice(("", MOVED)), 5)
     run.fault()
     run.commit()
@@ -226,9 +226,9 @@ def run_seed(seed: int) -> str:
     in_flight, repeat = run.batch(c.SubmitJobs([job])), run.batch(cut)
     results, effects = run.commit(cut)
     if results != [DONE]:
-        is_restored = run.state.first_own_id != life
+        is_restored = run.state.first_id_after_restore != life
         assert results == [Rejected.NOT_READY if is_restored else Rejected.IN_USE]
-        assert is_restored or at_once(find_crossings(twin, [MOVED]))
+        assert is_restored or run_to_end(find_crossings(twin, [MOVED]))
         assert work_in(run.state) == work_in(twin) and cells.cell_of(run.state, MOVED) == "home"
         assert not any(replica.state.is_split_off for replica in run.new)
         return "refused"
@@ -250,8 +250,10 @@ def run_seed(seed: int) -> str:
 
 
 def test_every_table_is_divided_or_kept_for_a_reason() -> None:
-    divided = [section for sections in REMOVED.values() for section in sections]
-    assert sorted([*divided, *KEPT]) == sorted([*State().tables.standalone, "uniques", "requests"])
+    divided = [section for sections in REMOVAL_STEPS.values() for section in sections]
+    assert sorted([*divided, *KEPT_SECTIONS]) == sorted(
+        [*State().tables.standalone, "uniques", "requests"]
+    )
 
 
 def test_a_few_seeds() -> None:

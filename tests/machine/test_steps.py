@@ -9,19 +9,19 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
-from cluster.machine.apply import FIRED_AT_ONCE, apply, apply_batch_in_steps
+from cluster.machine.apply import TIMERS_PER_YIELD, apply, apply_batch_in_steps
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
-from cluster.machine.effects import NOTIFIED_AT_ONCE, Effects, Listeners
+from cluster.machine.effects import JOBS_PER_DELIVERY, Effects, Listeners
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import LETTERS_AT_ONCE
+from cluster.machine.jobs.dead_letters import LETTERS_PER_YIELD
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
-from cluster.machine.jobs.lock_handover import LINED_UP_AT_ONCE
-from cluster.machine.jobs.submit_and_cancel import CANCELLED_AT_ONCE, CREATED_AT_ONCE
-from cluster.machine.locks import EXTENDED_AT_ONCE, AcquireLock
+from cluster.machine.jobs.lock_handover import JOBS_PER_YIELD
+from cluster.machine.jobs.submit_and_cancel import CANCELLATIONS_PER_YIELD, CREATIONS_PER_YIELD
+from cluster.machine.locks import LOCKS_PER_YIELD, AcquireLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (
@@ -33,7 +33,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
     Wait,
 )
-from cluster.timerwheel import MOVED_AT_ONCE
+from cluster.timerwheel import CASCADED_PER_YIELD
 
 COUNT = 2_000
 SPEC = JobSpec("mail")
@@ -63,7 +63,7 @@ def steps_of(state: State, batch: c.Batch) -> Iterator[tuple[list[Result], Effec
 def test_a_large_submission_lets_others_run(command: c.SubmitJobs) -> None:
     stepped, plain = State(), State()
     *turns, answer = steps_of(stepped, c.Batch(1, 1_000, [command]))
-    assert len(turns) >= COUNT // CREATED_AT_ONCE - 1
+    assert len(turns) >= COUNT // CREATIONS_PER_YIELD - 1
     results, effects = apply(plain, c.Batch(1, 1_000, [command]))
     assert answer is not None
     assert answer[0] == results
@@ -103,7 +103,7 @@ def test_thousands_of_jobs_that_expire_together_let_others_run() -> None:
     state = State()
     apply(state, c.Batch(1, 1_000, [ALIKE, UNLIKE]))
     *turns, answer = steps_of(state, c.Batch(1, 9_000, []))
-    assert len(turns) == 2 * COUNT // FIRED_AT_ONCE - 1
+    assert len(turns) == 2 * COUNT // TIMERS_PER_YIELD - 1
     assert answer is not None
     assert len(answer[1].jobs_withdrawn) == len(state.tables.dead) == 2 * COUNT
 
@@ -115,7 +115,7 @@ def test_thousands_of_jobs_that_are_cancelled_together_let_others_run() -> None:
             apply(state, c.Batch(1, 1_000, [jobs]))
         cancelled = c.CancelJobs([*range(1, COUNT + 2), 1])
         *turns, answer = steps_of(stepped, c.Batch(1, 1_000, [cancelled]))
-        assert len(turns) == COUNT // CANCELLED_AT_ONCE
+        assert len(turns) == COUNT // CANCELLATIONS_PER_YIELD
         results, _ = apply(plain, c.Batch(1, 1_000, [cancelled]))
         assert answer is not None
         assert answer[0] == results
@@ -123,7 +123,7 @@ def test_thousands_of_jobs_that_are_cancelled_together_let_others_run() -> None:
 
 
 def test_thousands_of_ended_jobs_are_told_in_turns_and_in_parts() -> None:
-    state, listeners, count = State(), Listeners(), 2 * NOTIFIED_AT_ONCE + 1
+    state, listeners, count = State(), Listeners(), 2 * JOBS_PER_DELIVERY + 1
     listeners.add(print, ())
     listeners.add(repr, ("jobs_finished", "jobs_ready"), in_parts=True)
     apply(state, c.Batch(1, 1_000, [c.SubmitJobs([c.JobGroup(SPEC, [b""] * count)])]))
@@ -136,21 +136,21 @@ def test_thousands_of_ended_jobs_are_told_in_turns_and_in_parts() -> None:
     assert turns[::2] == [None] * (len(turns) // 2)
     (first, whole), *others = filter(None, turns)
     assert (first[0].listener, whole) == (print, effects)
-    assert max(len(part.jobs_finished) for _, part in others) == NOTIFIED_AT_ONCE
+    assert max(len(part.jobs_finished) for _, part in others) == JOBS_PER_DELIVERY
     assert [end for _, part in others for end in part.jobs_finished] == effects.jobs_finished
     assert [job for _, part in others for job in part.jobs_withdrawn] == effects.jobs_withdrawn
 
 
 def test_thousands_of_timers_of_one_second_let_others_run() -> None:
     """Each with a moment of its own, and all in one slot of the wheel before."""
-    state, count = State(), 2 * MOVED_AT_ONCE
+    state, count = State(), 2 * CASCADED_PER_YIELD
     apply(state, c.Batch(1, 1, []))
     each = [c.JobGroup(SPEC, [b"{}"], run_at_ms=70_000 + n % 1_000) for n in range(count)]
     apply(state, c.Batch(1, 1, [c.SubmitJobs(each)]))
     *turns, _ = steps_of(state, c.Batch(1, 69_999, []))
-    assert len(turns) == count // MOVED_AT_ONCE  # they are only moved closer
+    assert len(turns) == count // CASCADED_PER_YIELD  # they are only moved closer
     *turns, answer = steps_of(state, c.Batch(1, 71_000, []))
-    assert len(turns) >= count // FIRED_AT_ONCE
+    assert len(turns) >= count // TIMERS_PER_YIELD
     assert answer is not None
     moments = [job.run_at_ms for job in answer[1].jobs_ready]
     assert len(moments) == count
@@ -162,7 +162,7 @@ def test_thousands_of_schedules_that_are_due_together_let_others_run() -> None:
     schedules = [c.PutSchedule(f"s{n}", SPEC, b"", "* * * * *", 0, 60_000) for n in range(COUNT)]
     apply(state, c.Batch(1, 1_000, [*schedules]))
     *turns, answer = steps_of(state, c.Batch(1, 60_000, []))
-    assert len(turns) == COUNT // FIRED_AT_ONCE - 1
+    assert len(turns) == COUNT // TIMERS_PER_YIELD - 1
     assert answer is not None
     assert len(answer[1].schedules_due) == COUNT
 
@@ -175,7 +175,7 @@ def test_thousands_of_dead_letters_that_leave_together_let_others_run(
     apply(state, c.Batch(1, 1_000, [ALIKE]))
     apply(state, c.Batch(1, 9_000, []))
     *turns, answer = steps_of(state, c.Batch(1, 9_000, [kind([*range(1, COUNT + 1)])]))
-    assert len(turns) == COUNT // LETTERS_AT_ONCE - 1
+    assert len(turns) == COUNT // LETTERS_PER_YIELD - 1
     assert answer is not None
     assert answer[0] == [PerJob([0] * COUNT)]
     assert not state.tables.dead
@@ -225,7 +225,7 @@ def test_a_new_leader_extends_thousands_of_locks_in_steps() -> None:
     apply(state, c.Batch(1, 1_000, [c.RaiseLevel(HIGHEST_LEVEL)]))
     apply(state, c.Batch(1, 1_000, [AcquireLock(value, "me", 60_000) for value in VALUES]))
     *turns, _ = steps_of(state, c.Batch(2, 31_000, []))
-    assert len(turns) == COUNT // EXTENDED_AT_ONCE
+    assert len(turns) == COUNT // LOCKS_PER_YIELD
     held = state.tables.locks.by_name.values()
     assert {row.holders[0].expires_ms for row in held} == {91_000}
 
@@ -251,7 +251,7 @@ def test_thousands_of_locks_that_are_given_back_together_let_others_run() -> Non
     firsts = [job.id for job in state.tables.jobs.values() if job.state == lifecycle.READY]
     apply(state, c.Batch(1, 1_000, [c.AssignJobs(1, firsts)]))
     *turns, answer = steps_of(state, c.Batch(1, 1_000, [c.CompleteJobs(1, firsts, [1] * COUNT)]))
-    assert len(turns) >= 2 * COUNT // LINED_UP_AT_ONCE - 1  # to give them back, and to pass them on
+    assert len(turns) >= 2 * COUNT // JOBS_PER_YIELD - 1  # to give them back, and to pass them on
     assert answer is not None
     assert len(answer[1].jobs_ready) == COUNT
 

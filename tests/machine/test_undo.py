@@ -25,7 +25,7 @@ from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGrou
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.undo.log import BYTES_MAX, KEPT_MS, Undo
+from cluster.machine.undo.log import BYTES_MAX, RETENTION_MS, Undo
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from cluster.schedule_timing_types import Plan, Trigger
 from tests import nightly
@@ -46,7 +46,7 @@ def due_ms(state: State, job: Job) -> int:
     function = state.tables.functions.find(job.id)
     if function is not None and function.waits and function.away == job.attempt:
         return 0
-    return job.run_at_ms if state.now_ms < job.run_at_ms < lifecycle.FOR_JOBS_MS else 0
+    return job.run_at_ms if state.now_ms < job.run_at_ms < lifecycle.BLOCKED_DUE_MS else 0
 
 
 def facts(state: State) -> dict[int, Any]:
@@ -59,7 +59,8 @@ def facts(state: State) -> dict[int, Any]:
             job.extra and (job.extra.unique_key, job.extra.unique_ttl_ms, job.extra.schedule_id),
             tables.job_keys.of(job.id), tables.job_keys.wants(job.id), tables.job_notes.of(job.id),
             (turn := tables.lock_queues.get(job.id)) and turn.locks,
-            tables.dependents.open_of(job.id) if job.run_at_ms == lifecycle.FOR_JOBS_MS else (),
+            tables.dependents.open_dependencies(job.id)
+            if job.run_at_ms == lifecycle.BLOCKED_DUE_MS else (),
             tables.checkpoints.find(job.id), steps_of(state, job.id),
             {watcher.kind for watcher in tables.watched.of(job.id)} & {*FOLLOWING},
         )
@@ -174,7 +175,7 @@ def test_what_followed_is_cancelled_or_named() -> None:
     codes = undo_all(state, undo_id)
     assert codes == {1: 0, 2: 0, 3: 0, first: 0, second: Rejected.NOT_READY}
     assert sorted(state.tables.jobs) == [1, 2, 3, second]
-    assert state.tables.dependents.open_of(3) == (1,)
+    assert state.tables.dependents.open_dependencies(3) == (1,)
     tell(state, c.CancelJobs([1]))  # and again it is followed
     assert [job.spec_row.spec.name for job in state.tables.jobs.values()].count("alert") == 2
     assert tell(state, Undo(undo_id, 0)) == [Rejected.UNKNOWN]
@@ -270,5 +271,5 @@ def test_it_is_kept_for_an_hour_and_within_bounds(monkeypatch: pytest.MonkeyPatc
         tell(state, c.CancelJobs([first], "", undo_id))
     log = state.tables.undo_log
     assert (log.entries[undo_id].jobs, log.entries[undo_id].lost) == (3, 1)
-    tell(state, later_ms=KEPT_MS + 1_000)
+    tell(state, later_ms=RETENTION_MS + 1_000)
     assert not len(log)

@@ -163,7 +163,7 @@ def test_a_call_stays_away_as_its_function_has_heard_of_its_end() -> None:
     state, call = calling()
     undo_id = opened(state)
     tell(state, c.CancelJobs([call], "oops", undo_id))
-    (page,) = state.tables.undo_log.open_pages(undo_id)
+    (page,) = state.tables.undo_log.restorable_pages(undo_id)
     assert predict_unrestorable(state, page) == undo_all(state, undo_id) == {call: Rejected.CALLED}
     assert names(state) == ["ship"]
 

@@ -14,7 +14,7 @@ from test_properties import scripts
 from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.apply import apply
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import dead_letters as dead_listing
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage import blocks, listing
@@ -77,8 +77,8 @@ def test_pages_are_the_newest_jobs_that_match(
         state = snapshot.load(list(snapshot.dump(state)))
     found = [view.id for view in views.jobs(state, wanted, before_id, limit)]
     assert found == obvious(state, wanted, before_id, limit)
-    kinds = views.Kinds(state, wanted)
-    assert at_once(views.job_ids_in_steps(state, wanted, before_id, limit, kinds)) == found
+    kinds = views.MatchingSpecs(state, wanted)
+    assert run_to_end(views.job_ids_in_steps(state, wanted, before_id, limit, kinds)) == found
     assert views.job_ids(state, wanted, before_id, limit, kinds, scan_limit=probes) in (None, found)
     monkeypatch.setattr(dead_listing, "JOBS_PER_YIELD", probes)
     failures = [each.id for part in views.failures(state, wanted, before_id) for each in part]
@@ -154,7 +154,7 @@ def test_kinds_that_come_and_go_during_a_search_are_found(moves: list[int], seen
         _submit(state)
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(listing, "PORTION", 3)
-        kinds = views.Kinds(state, wanted)
+        kinds = views.MatchingSpecs(state, wanted)
         search = kinds.scan()
         for move in moves:
             if move < 0:

@@ -23,7 +23,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
     Wait,
 )
-from cluster.machine.workflows.output_conditions import Condition, unmet
+from cluster.machine.workflows.output_conditions import Condition, unmet_conditions
 from cluster.machine.workflows.table import Workflow
 
 OUTPUT = {"n": 3, "x": 2.5, "name": "ann", "ok": True, "a/b": {"~": [0, {"c": None}]}, "list": [1]}
@@ -47,19 +47,19 @@ def test_a_value_of_the_output_is_compared(
     pointer: str, comparison: Any, value: Any, holds: bool
 ) -> None:
     condition = Condition(pointer, comparison, value)
-    left = unmet([condition, condition], msgspec.json.encode(OUTPUT))
+    left = unmet_conditions([condition, condition], msgspec.json.encode(OUTPUT))
     assert left == ([] if holds else [str(condition)])
 
 
 def test_one_and_true_are_two_conditions() -> None:
     is_true, is_one = Condition("/ok", "==", True), Condition("/ok", "==", 1)
-    assert unmet([is_true, is_one], b'{"ok": true}') == ["/ok == 1"]
+    assert unmet_conditions([is_true, is_one], b'{"ok": true}') == ["/ok == 1"]
 
 
 @pytest.mark.parametrize("output", [b"1e400", b"[" * 100_000 + b"]" * 100_000])
 def test_what_no_decoder_reads_fulfils_nothing(output: bytes) -> None:
     """JSON has numbers of any size. An error here would leave the workflow half way."""
-    assert unmet([Condition("/a", "==", None)], output) == ["/a == null"]
+    assert unmet_conditions([Condition("/a", "==", None)], output) == ["/a == null"]
 
 
 def branches(value: int) -> tuple[StepPlan, ...]:

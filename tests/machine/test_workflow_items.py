@@ -24,7 +24,7 @@ from cluster.machine.workflows.commands import (
     RetryWorkflow,
     StepPlan,
     SubmitWorkflow,
-    outcome_of,
+    outcome_ref,
 )
 from tests import nightly
 
@@ -80,7 +80,7 @@ def test_each_item_is_given_to_a_job_as_it_stands_in_the_list(
     monkeypatch.setattr(items, "READ_AT_ONCE", rng.choice((1, 2, 7, 1_000)))
     values = rng.choices(VALUES, k=rng.randint(0, 40))
     output = written(values, rng)
-    inputs = tuple(rng.choices((ITEM, ITEM, ITEM, 0, outcome_of(0)), k=rng.randint(0, 3)))
+    inputs = tuple(rng.choices((ITEM, ITEM, ITEM, 0, outcome_ref(0)), k=rng.randint(0, 3)))
     texts = (b"[0,", *(b"," for _ in inputs[1:]), b"]") if inputs else (b"1",)
     if rng.random() < 0.4:
         texts, inputs = (b"", b""), (ITEM,)

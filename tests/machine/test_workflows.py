@@ -76,8 +76,11 @@ def test_thousands_of_items_are_a_few_blocks_at_a_time() -> None:
     each = StepPlan("each", JobSpec("each"), (b"", b""), (ITEM,), items=items)
     last = StepPlan("last", JobSpec("last"), (b"1",), (), (Edge(0, "ended"),))
     tell(state, SubmitWorkflow("flow", (each, last)))
-    assert len(state.tables.jobs) == advancing.OPEN_MAX
-    assert len(state.tables.jobs.blocks) == advancing.OPEN_MAX // advancing.CREATED_AT_ONCE
+    assert len(state.tables.jobs) == advancing.UNFINISHED_ITEMS_MAX
+    assert (
+        len(state.tables.jobs.blocks)
+        == advancing.UNFINISHED_ITEMS_MAX // advancing.CREATE_BATCH_SIZE
+    )
     done = 0
     while len(state.tables.jobs) > 1 or not done:
         ids = list(state.tables.jobs)[:1_000]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.backup.log_archive import KeptLog
+from cluster.backup.log_archive import LogArchiveWriter
 from cluster.machine.apply import apply
 from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import (
@@ -44,7 +44,7 @@ def keep(folder: Path, told: Sequence[tuple[int, object]], backups: Sequence[int
     """Entries by the second at which each command was given. `backups` are taken before the entries
     at these positions; returns the last state."""
     folder.mkdir(exist_ok=True)
-    state, log = State(), KeptLog(folder)
+    state, log = State(), LogArchiveWriter(folder)
     state.level = LEVEL_10
     worker = RegisterWorker(WorkerSpec("w", 4, ("mail",), ("send",)))
     apply(state, Batch(1, START_MS, [worker]))

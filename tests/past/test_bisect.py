@@ -10,8 +10,8 @@ import pytest
 from past_rig import START_MS, keep, limited, signed, submitted
 
 from cluster.insight.replay.__main__ import main
-from cluster.insight.replay.bisect import SUSPECTS
-from cluster.machine.access.tenant_task_names import named
+from cluster.insight.replay.bisect import ACTIONS_MAX
+from cluster.machine.access.tenant_task_names import qualified_name
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.commands import CancelJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
@@ -162,8 +162,8 @@ def test_whatever_holds_back_the_jobs_of_a_queue_is_named(
     """A pause of their task stops them as well as one of the queue does."""
     settings = [
         SetControl("task", "send", True), SetControl("task", "bake", True),
-        SetLimit("task", named("red", "send"), concurrency=1),
-        SetLimit("task", named("blue", "send"), concurrency=1),
+        SetLimit("task", qualified_name("red", "send"), concurrency=1),
+        SetLimit("task", qualified_name("blue", "send"), concurrency=1),
         SetLimit("tenant", "red", concurrency=2), SetLimit("tenant", "blue", concurrency=2),
         SetLimit("key", "red.customer", concurrency=3), SetLimit("key", "red.api", concurrency=3),
         SetLimit("key", "red.customer", "c1", 4), SetLimit("key", "red.customer", "c2", 4),
@@ -193,7 +193,7 @@ def test_a_setting_that_still_holds_is_not_crowded_out(
     harmless = [signed("bob", SetControl("queue", "mail", jobs_max=100 + n)) for n in range(30)]
     story = limited("ann", 50), limited("ann", 1), *harmless, submitted(1)
     found = suspects(tmp_path, capsys, "oldest(mail) > 5m", *story)
-    assert found[SUSPECTS:] == ["concurrency of queue mail from 50 to 1"]
+    assert found[ACTIONS_MAX:] == ["concurrency of queue mail from 50 to 1"]
 
 
 def test_rates_are_told_as_people_write_them(

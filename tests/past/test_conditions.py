@@ -9,7 +9,7 @@ from cluster.insight.replay.condition_language import ConditionError, parse_cond
 from cluster.machine.apply import apply
 from cluster.machine.commands import AssignJobs, Batch, FailJobs, JobFailure, RegisterWorker
 from cluster.machine.feature_level_support import LEVEL_10
-from cluster.machine.queue_and_task_controls import EVERY, SetControl
+from cluster.machine.queue_and_task_controls import ALL_QUEUES, SetControl
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 
@@ -58,7 +58,7 @@ def test_counts_and_switches() -> None:
     assert holds(state, "paused(other)")
     assert not holds(state, "paused(mail)")
     assert holds(state, "schedule(nightly) is deleted")
-    apply(state, Batch(1, START_MS, [SetControl("queue", EVERY, True)]))
+    apply(state, Batch(1, START_MS, [SetControl("queue", ALL_QUEUES, True)]))
     assert holds(state, "paused(mail)")
 
 

@@ -18,7 +18,7 @@ from past_rig import keep, limited, submitted
 
 from cluster.backup.log_archive import read_entries
 from cluster.insight.replay.__main__ import main
-from cluster.insight.replay.recorded_log import open_record
+from cluster.insight.replay.recorded_log import open_recorded_log
 from cluster.insight.replay.upgrade_rehearsal import rehearse
 from cluster.machine.apply import Strictness
 from cluster.machine.base.reducer_registry import REDUCERS
@@ -210,7 +210,7 @@ async def test_the_log_is_followed_while_it_grows(tmp_path: Path) -> None:
     rounds: list[dict[str, object]] = []
 
     async def judge(folder: Path) -> bool:
-        rounds.append(msgspec.to_builtins(rehearse(open_record(str(folder), tmp_path), ())))
+        rounds.append(msgspec.to_builtins(rehearse(open_recorded_log(str(folder), tmp_path), ())))
         return False
 
     async with local_node() as url, Client(url) as client:

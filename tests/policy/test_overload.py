@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from cluster.policy.load_shedding import LEFT_S, REACHED_S, Overload
+from cluster.policy.load_shedding import STAGE_ENTER_S, STAGE_EXIT_S, Overload
 
 
 def stages(overload: Overload, waits: list[float], start_s: float = 0.0) -> list[int]:
@@ -41,4 +41,4 @@ def test_an_operator_decides() -> None:
     assert overload.stage == 2
     overload.clear()
     assert overload.stage == 0
-    assert REACHED_S < LEFT_S
+    assert STAGE_ENTER_S < STAGE_EXIT_S

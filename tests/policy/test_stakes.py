@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from cluster.policy.dispatch.spot_worker_preference import (
-    SHORT_S,
+    SHORT_JOB_S,
     WAIT_MS_MAX,
     PreemptionCost,
     overtake_window_ms,
@@ -24,7 +24,7 @@ from cluster.policy.dispatch.spot_worker_preference import (
         (PreemptionCost(1.0, 3, 3), False),
         (PreemptionCost(1.0, 5, 1), False),
         (PreemptionCost(1.0, 5, 3, has_deadline=True), False),
-        (PreemptionCost(1.0, 5, 3, others_wait=True), False),
+        (PreemptionCost(1.0, 5, 3, has_dependents=True), False),
         (PreemptionCost(None, 1, 3), False),
     ],
 )
@@ -37,7 +37,7 @@ def test_only_short_jobs_that_may_wait_take_preemptible_workers(
 def test_a_job_lets_others_ahead_for_a_small_part_of_its_run_time() -> None:
     assert overtake_window_ms(600.0, 5) == 60_000
     assert overtake_window_ms(86_400.0, 5) == WAIT_MS_MAX
-    assert [overtake_window_ms(s, 5) for s in (None, 0.1, SHORT_S, inf)] == [
+    assert [overtake_window_ms(s, 5) for s in (None, 0.1, SHORT_JOB_S, inf)] == [
         0,
         0,
         0,

@@ -98,7 +98,7 @@ def test_another_node_tells_what_is_missing_and_the_step_that_was_cut():
     ring = Ring(10_000, 6)
     ring.add(100_000, Point(submitted=1))  # this node began amid step 10
     ring.add(110_000, Point(submitted=9))
-    ring.put_before(11, [None, Point(submitted=8), Point(submitted=7), Point(submitted=99)])
+    ring.backfill(11, [None, Point(submitted=8), Point(submitted=7), Point(submitted=99)])
     assert ring.read(11, 0, None) == [
         *[None] * 3, Point(submitted=8), Point(submitted=7), Point(submitted=9),
     ]  # fmt: skip

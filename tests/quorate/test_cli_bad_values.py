@@ -38,7 +38,7 @@ def commands(
     parser: argparse.ArgumentParser, path: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], argparse.ArgumentParser]]:
     assert isinstance(parser, LazyParser)
-    parser._complete()
+    parser._ensure_declared()
     if parser.get_default("run") is not None:
         yield path, parser
     for action in parser._actions:

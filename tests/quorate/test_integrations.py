@@ -273,5 +273,5 @@ def test_workers_that_do_not_ask_get_payloads_as_they_were_given() -> None:
     told = with_origin(b"null", PARENT)
     group = HomogeneousJobs("t", "q", 0, 0, [1, 2], [1, 1], [told, b"7"])
     row = Assignment(3, 1, "t", "q", told)
-    (plain,), (alone,) = frame_codec.without_origins([group], [row])
+    (plain,), (alone,) = frame_codec.without_trace_context([group], [row])
     assert (plain.payloads, alone.payload) == ([b"null", b"7"], b"null")

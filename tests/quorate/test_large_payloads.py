@@ -64,7 +64,7 @@ async def sweep(app: Scheduler) -> SweepResult:
         return await sweeper.sweep()
     finally:
         if sweeper._owner:
-            await app.client.locks.release(sweeper._lock, sweeper._owner)
+            await app.client.locks.release(sweeper._lock_name, sweeper._owner)
 
 
 async def test_every_way_to_submit_takes_a_large_payload(
@@ -160,7 +160,7 @@ async def test_files_go_once_nothing_refers_to_them(
     async with Worker(app, slots=4):
         job = await double.submit(LONG)
         assert await job.result(60) == 2 * LONG
-    mark = (await app.client._large_payloads._ask()).view.mark
+    mark = (await app.client._large_payloads._store_info()).view.mark
     later = await double.submit(LONG, delay="30d")  # nobody has marked what this one needs
     clone = await double.submit_whole((await later.job()).payload, {"delay": "30d"})
     passed_on = await double.submit_whole((await job.job()).output, {"delay": "30d"})

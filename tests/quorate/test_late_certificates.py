@@ -34,9 +34,9 @@ import asyncio, sys
 from quorate.transport import aiohttp
 from quorate.wire import late_certificates
 
-(context,) = late_certificates._incomplete
+(context,) = late_certificates._unloaded_contexts
 print(context.cert_store_stats()["x509"], asyncio.run(ask(sys.argv[1])))
-print(context.cert_store_stats()["x509"], late_certificates._incomplete)
+print(context.cert_store_stats()["x509"], late_certificates._unloaded_contexts)
 """
 
 

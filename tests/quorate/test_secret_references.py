@@ -23,7 +23,7 @@ from msgspec import Raw
 
 from cluster.actors.payloads.encryption_envelopes import TEXT, Envelopes
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.jobs.ending.outcome_json_for_dependents import as_data
+from cluster.machine.jobs.ending.outcome_json_for_dependents import escape_for_payload
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
 from quorate.cli.options import UsageError
 from quorate.cli.secret_option import with_secrets
@@ -137,7 +137,7 @@ def seal_without_quoting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_marking_an_envelope_as_data_keeps_the_value_of_text_that_looks_like_one() -> None:
     value = ["qbox-v:red:QUJD;", '"qbox-p:red:QUJD;"']
-    assert json.loads(as_data(LEVEL_12, json.dumps(value).encode())) == value
+    assert json.loads(escape_for_payload(LEVEL_12, json.dumps(value).encode())) == value
 
 
 @pytest.mark.parametrize("stored", ["plain", "encrypted", "encrypted by an earlier release"])

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from cluster.consensus_settings import consensus_config
-from cluster.machine.feature_level_support import Support
+from cluster.machine.feature_level_support import LevelSupport
 from cluster.settings import Settings
-from cluster.vitals.memory import Bound
+from cluster.vitals.memory import MemoryLimit
 
 MIB = 1 << 20
 
@@ -19,6 +19,6 @@ MIB = 1 << 20
 def test_the_log_in_memory_leaves_room_for_jobs(
     monkeypatch: pytest.MonkeyPatch, limit_mb: int, journal: int, trailing: int
 ) -> None:
-    monkeypatch.setattr("cluster.vitals.memory.bound_of", lambda mb: Bound(mb * MIB))
-    config = consensus_config(Settings(memory_limit_mb=limit_mb), Support(2), lambda why: None)
+    monkeypatch.setattr("cluster.vitals.memory.bound_of", lambda mb: MemoryLimit(mb * MIB))
+    config = consensus_config(Settings(memory_limit_mb=limit_mb), LevelSupport(2), lambda why: None)
     assert (config.snapshot_journal_bytes, config.trailing_bytes) == (journal, trailing)

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.backup import BackupError
 from cluster.backup.object_store import Store
-from cluster.main import LogLines
+from cluster.main import CredentialMaskingFormatter
 from cluster.settings import Settings, SettingsError, without_credentials
 from quorate.clients.texts.secret_masking import masked
 
@@ -90,7 +90,10 @@ def test_nor_do_errors_of_backups() -> None:
 
 def test_nor_do_lines_that_a_library_logs() -> None:
     record = logging.LogRecord("fsspec.http", logging.DEBUG, "", 0, "GET %s", (ADDRESS,), None)
-    assert LogLines("%(message)s").format(record) == "GET http://(hidden)@host/b?sig=(hidden)"
+    assert (
+        CredentialMaskingFormatter("%(message)s").format(record)
+        == "GET http://(hidden)@host/b?sig=(hidden)"
+    )
 
 
 def test_a_long_line_is_masked_in_time_that_grows_with_its_length() -> None:

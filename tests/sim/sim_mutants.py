@@ -19,7 +19,7 @@ from cluster.actors.dispatch.queues.ready_queues import Lane, ReadyQueues
 from cluster.actors.schedules import launch_fast_path, scheduler
 from cluster.actors.schedules.fire_time_calculator import Planner
 from cluster.actors.schedules.scheduler import Scheduler
-from cluster.actors.workers.failure_detector import Detector
+from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.base.reducer_registry import REDUCERS
@@ -144,7 +144,7 @@ def keep_missing_assignments(patch: pytest.MonkeyPatch) -> None:
     async def register(
         self: WorkerRegistry, spec: Any, known_id: int, running: Any, sink: Any
     ) -> Any:
-        claimed = dict.fromkeys([*running, *self.held(known_id).items()])
+        claimed = dict.fromkeys([*running, *self.held_attempts(known_id).items()])
         return await original(self, spec, known_id, list(claimed), sink)
 
     patch.setattr(WorkerRegistry, "register", register)
@@ -153,10 +153,10 @@ def keep_missing_assignments(patch: pytest.MonkeyPatch) -> None:
 def forget_the_last_leaders_workers(patch: pytest.MonkeyPatch) -> None:
     """Nobody watches registered workers that do not come back."""
 
-    async def adopt(self: Detector) -> None:
+    async def adopt(self: FailureDetector) -> None:
         return
 
-    patch.setattr(Detector, "_adopt_workers", adopt)
+    patch.setattr(FailureDetector, "_adopt_workers", adopt)
 
 
 def forget_due_schedules(patch: pytest.MonkeyPatch) -> None:

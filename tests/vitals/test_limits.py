@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from cluster.vitals import Vitals, file_descriptors, malloc_tuning, memory
-from cluster.vitals.memory import Bound, bound_of, rss_bytes, used_bytes
-from cluster.vitals.vitals import Level
+from cluster.vitals.memory import MemoryLimit, bound_of, rss_bytes, used_bytes
+from cluster.vitals.vitals import ResourceUsage
 from tests.own_process import in_own_process
 
 GIB = 1 << 30
@@ -30,7 +30,7 @@ def groups(tmp_path: Path, membership: str, files: dict[str, str]) -> tuple[Path
 
 def test_the_setting_comes_first(tmp_path: Path) -> None:
     proc, cgroups = groups(tmp_path, "0::/a", {"a/memory.max": f"{GIB}\n"})
-    assert bound_of(100, proc, cgroups) == Bound(100 << 20, "memory_limit_mb")
+    assert bound_of(100, proc, cgroups) == MemoryLimit(100 << 20, "memory_limit_mb")
 
 
 def test_of_nested_groups_the_tightest_counts(tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_the_heap_tells_what_is_free() -> None:
     assert malloc_tuning.free_bytes() > before + 5_000_000 or not before
 
 
-def levels(caplog: pytest.LogCaptureFixture, level: Level, *used: int) -> list[str]:
+def levels(caplog: pytest.LogCaptureFixture, level: ResourceUsage, *used: int) -> list[str]:
     """What the log said at each step."""
     said = []
     for amount in used:
@@ -105,26 +105,26 @@ def levels(caplog: pytest.LogCaptureFixture, level: Level, *used: int) -> list[s
 
 def test_each_crossing_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "quorate.vitals")
-    level = Level("things", 1, 100, "get more")
+    level = ResourceUsage("things", 1, 100, "get more")
     assert levels(caplog, level, 79, 80, 79, 81, 76, 80) == ["", "WARNING", "", "", "", ""]
-    assert level.sentence() == "80 of 100 things are in use"
+    assert level.describe() == "80 of 100 things are in use"
     assert levels(caplog, level, 90, 89, 90, 86) == ["ERROR", "", "", ""]
-    assert level.is_out
-    assert levels(caplog, level, 84) == [""] and not level.is_out
+    assert level.is_exhausted
+    assert levels(caplog, level, 84) == [""] and not level.is_exhausted
     assert level.is_warned
     assert levels(caplog, level, 74, 80) == ["INFO", "WARNING"]
 
 
 def test_all_at_once_is_said_too(caplog: pytest.LogCaptureFixture) -> None:
-    level = Level("things", 1, 100, "get more")
+    level = ResourceUsage("things", 1, 100, "get more")
     assert levels(caplog, level, 95) == ["WARNING ERROR"]
     assert "95 of 100 things are in use: new work is refused" in caplog.text
 
 
 def test_without_a_limit_nothing_runs_out(caplog: pytest.LogCaptureFixture) -> None:
-    level = Level("things", 1, 0, "get more")
+    level = ResourceUsage("things", 1, 0, "get more")
     assert levels(caplog, level, 1 << 40) == [""]
-    assert not level.is_out and not level.is_warned
+    assert not level.is_exhausted and not level.is_warned
 
 
 @pytest.fixture
@@ -159,8 +159,8 @@ def test_a_limit_that_cannot_be_raised_stays(
 def test_too_few_files_for_what_is_expected_is_said_with_the_fix(
     few_files: dict[str, tuple[int, int]],
 ) -> None:
-    assert file_descriptors.shortage(800) is None
-    line = file_descriptors.shortage(3_000)
+    assert file_descriptors.shortage_warning(800) is None
+    line = file_descriptors.shortage_warning(3_000)
     assert line is not None and "\n" not in line
     assert "1024 files" in line and "connections_expected" in line and "3128" in line
 

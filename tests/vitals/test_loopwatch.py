@@ -12,7 +12,7 @@ import pytest
 
 from cluster.vitals import event_loop_watchdog
 from cluster.vitals import throttle_background_threads as pace
-from cluster.vitals.event_loop_watchdog import CHORES_S, LoopWatch
+from cluster.vitals.event_loop_watchdog import PERIODIC_CHECK_S, LoopWatch
 
 WARN_MS = 500
 WARN_S = WARN_MS / 1000
@@ -32,7 +32,7 @@ class Watched:
         self.watch._run = lambda: None  # type: ignore[method-assign]
         self.watch.start()
         self._pause_s = WARN_S
-        self.watch._wakes_s = self.now_s + WARN_S
+        self.watch._expected_wake_s = self.now_s + WARN_S
 
     def _clock(self) -> float:
         return self.now_s
@@ -55,7 +55,7 @@ def test_what_was_slow_before_the_watch_began_is_no_stall() -> None:
     watched.now_s += 0.01
     watched.turn(late_s=3.0)
     assert watched.late_ms == [10]
-    assert watched.watch.longest_s == pytest.approx(0.01)
+    assert watched.watch.longest_stall_s == pytest.approx(0.01)
 
 
 def test_a_loop_that_turns_is_left_alone(caplog: pytest.LogCaptureFixture) -> None:
@@ -102,7 +102,7 @@ def test_who_was_paused_as_a_whole_is_not_told_to_be_stuck(
     (line,) = [record.getMessage() for record in caplog.records]
     assert "stood still for 60.00 s" in line and "no stack was captured" in line
     assert watched.watch.stalls_total == 1
-    assert watched.watch.longest_s == 60.0
+    assert watched.watch.longest_stall_s == 60.0
 
 
 def test_who_is_stuck_after_a_pause_is_found_a_moment_later(
@@ -147,7 +147,9 @@ def test_small_things_are_done_once_a_second() -> None:
     for _ in range(20):
         watched.turn()
         watched.wake()
-    assert 20 * WARN_S / CHORES_S - 1 <= watched.chores <= 20 * WARN_S / CHORES_S + 1
+    assert (
+        20 * WARN_S / PERIODIC_CHECK_S - 1 <= watched.chores <= 20 * WARN_S / PERIODIC_CHECK_S + 1
+    )
 
 
 async def test_the_thread_sees_where_a_real_loop_stands(caplog: pytest.LogCaptureFixture) -> None:
@@ -228,5 +230,5 @@ def test_a_thread_rests_as_the_loop_is_busy_and_not_for_ever(
     rests_s: list[float] = []
     clock = SimpleNamespace(monotonic=count().__next__, sleep=rests_s.append)
     monkeypatch.setattr(pace, "time", clock)
-    assert [*pace.ThreadThrottle(lambda: load).of(range(1_000))] == [*range(1_000)]
-    assert rests_s == ([pace.REST_S * load] * pace.RESTS_MAX if load else [])
+    assert [*pace.ThreadThrottle(lambda: load).throttled(range(1_000))] == [*range(1_000)]
+    assert rests_s == ([pace.SLEEP_S * load] * pace.SLEEPS_MAX if load else [])

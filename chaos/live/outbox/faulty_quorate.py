@@ -50,7 +50,7 @@ def come_to(step: str, after_s: float = 0.0) -> None:
 
 
 def watch_steps() -> None:
-    turn, take_over, do = Claims.turn, Claims.take_over, Claims._do
+    turn, take_over, do = Claims.turn, Claims.take_over, Claims._execute
     hand_over = relay_module.hand_over
 
     def watched_turn(self: Claims, outcome: Any, *rest: Any) -> Claim | None:
@@ -83,7 +83,7 @@ def watch_steps() -> None:
 
     Claims.turn = watched_turn  # type: ignore[method-assign]
     Claims.take_over = watched_take_over  # type: ignore[method-assign]
-    Claims._do = watched_do  # type: ignore[method-assign]
+    Claims._execute = watched_do  # type: ignore[method-assign]
     relay_module.hand_over = watched_hand_over
 
 
@@ -93,7 +93,7 @@ def deletes_first() -> None:
 
     def claim_and_delete(self: Claims, batch: str, *rest: Any) -> Any:
         claimed = claim(self, batch, *rest)
-        self._do(f"DELETE FROM {TABLE} WHERE batch = {self._sql.mark}", batch)
+        self._execute(f"DELETE FROM {TABLE} WHERE batch = {self._dialect.mark}", batch)
         return claimed
 
     Claims._claim = claim_and_delete  # type: ignore[method-assign]
@@ -107,8 +107,8 @@ def new_names() -> None:
         claim = take_over(self)
         if claim is None:
             return None
-        batch, mark = uuid4().hex, self._sql.mark
-        self._do(f"UPDATE {TABLE} SET batch = {mark} WHERE batch = {mark}", batch, claim.batch)
+        batch, mark = uuid4().hex, self._dialect.mark
+        self._execute(f"UPDATE {TABLE} SET batch = {mark} WHERE batch = {mark}", batch, claim.batch)
         return claim._replace(batch=batch)
 
     Claims.take_over = rename  # type: ignore[method-assign]

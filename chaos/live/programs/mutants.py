@@ -16,7 +16,7 @@ from cluster.machine.base.reducer_registry import REDUCERS, Reducer
 from cluster.machine.command_results import Result
 from cluster.machine.commands import CompleteJobs, CompleteMany, SubmitJobs
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.storage.waiting_job_ranges import queued
+from cluster.machine.jobs.storage.waiting_job_ranges import to_queue_entry
 from cluster.machine.state import State
 from cluster.machine.tables import JobEntry
 
@@ -52,9 +52,9 @@ def newest_first() -> None:
     """The leader gives out what became ready last."""
 
     def add(lane: Lane, entry: JobEntry) -> None:
-        some = queued(entry)
+        some = to_queue_entry(entry)
         lane.level(entry.spec_row.spec.priority).appendleft(some)
-        lane._jobs += entry.live
+        lane._job_count += entry.live
 
     Lane.add = add  # type: ignore[method-assign]
 

@@ -23,7 +23,7 @@ from cluster.consensus import read_copy
 from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
 from cluster.machine import calendars, snapshot, views
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 
@@ -117,7 +117,7 @@ def _seen(state: State) -> Seen:
     for schedule in views.schedules(state, "", EVERYTHING):
         answer = msgspec.json.decode(msgspec.json.encode(schedule_answer(schedule)))
         seen.schedules[schedule.id] = (schedule_content(answer), schedule.version)
-    for calendar in at_once(calendars.calendars(state, "", EVERYTHING)):
+    for calendar in run_to_end(calendars.calendars(state, "", EVERYTHING)):
         days = [datetime.fromtimestamp(day * 86_400, UTC).date().isoformat()
                      for day in calendar.days]  # fmt: skip
         seen.calendars[calendar.name] = (days, calendar.version)

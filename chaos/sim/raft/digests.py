@@ -28,7 +28,7 @@ class Digests:
         digest = self._restored.pop(life, None)
         if digest is None or life.probe is None:
             return
-        index = applied = life.probe.mark()[4]
+        index = applied = life.probe.state_key()[4]
         while index > 1 and index not in self._by_index:
             index -= 1
         if index > 1 and self._by_index[index] != digest:

@@ -113,7 +113,7 @@ class SimDisk:
     def close(self) -> None:
         self._gather()
         self._commit.sync()
-        self.is_flushed = not self._files.has_gathered
+        self.is_flushed = not self._files.has_buffered
         self._files.note_durable()
         self.abandon()
 
@@ -137,7 +137,7 @@ class SimDisk:
         for task in tasks:
             if isinstance(task, Batch):
                 self._gathered.append(list(task.parts))
-                self._commit.gather(task)
+                self._commit.add(task)
 
     def _append(self) -> None:
         if self._closed:
@@ -180,7 +180,7 @@ class SimDisk:
             self._gathered = []
             self._on_durable(last, 0.001, files.fsyncs, files.bytes_written)
             if not files.has_spare:
-                self._commit.reserve()
+                self._commit.preallocate()
         for task in self._taken:
             if isinstance(task, int):
                 files.delete_before(task)
@@ -196,7 +196,7 @@ class SimDisk:
         if self._closed or self._is_busy:
             return
         try:
-            self._commit.tidy()
+            self._commit.do_housekeeping()
         except OSError as error:
             self._fail(error)
         if self._commit.is_full:

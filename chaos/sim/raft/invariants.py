@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.raft.protocol_checks import ProtocolChecks
 from cluster.consensus import Role
-from cluster.consensus.inspection_for_tests import Mark, Probe
+from cluster.consensus.inspection_for_tests import Probe, StateKey
 from cluster.consensus.members.member_list import config_of
 from cluster.consensus.network.message_format import (
     AppendReply,
@@ -52,7 +52,7 @@ class Shadow:
     def __init__(self, node_id: str) -> None:
         self.id = node_id
         self.life: Life | None = None
-        self.mark: Mark | None = None
+        self.mark: StateKey | None = None
         self.first = 1  # terms[0] belongs to this index
         self.terms = [0]
         self.durable = 1
@@ -78,7 +78,7 @@ class Shadow:
 
     def note_vote(self, probe: Probe) -> None:
         """Keeps what is on its way to the disk, and the newest that has arrived there."""
-        term, vote = probe.mark()[:2]
+        term, vote = probe.state_key()[:2]
         if self.votes[-1][1:] != (term, vote):
             self.votes.append((probe.vote_generation, term, vote))
         while len(self.votes) > 1 and self.votes[1][0] <= probe.durable_generation:
@@ -220,7 +220,7 @@ class Invariants:
         if probe is None:
             return
         self.protocol_checks.look(life, probe)
-        mark = probe.mark()
+        mark = probe.state_key()
         shadow = self.shadows[life.id]
         shadow.heard_before, shadow.heard = shadow.heard, probe.leader_contact_at
         before = shadow.mark
@@ -251,7 +251,7 @@ class Invariants:
 
     def _recovered(self, life: Life, shadow: Shadow, probe: Probe) -> None:
         """Everything that was durable, or was said, is still there after a restart."""
-        term, vote = probe.mark()[:2]
+        term, vote = probe.state_key()[:2]
         _, durable_term, durable_vote = shadow.votes[0]
         said = max(durable_term, shadow.spoken_term)
         if term < said:
@@ -309,7 +309,7 @@ class Invariants:
             term = own
             shadow.terms.append(own)
             configuration = config_of(content)
-            if configuration is not None and probe.mark()[:3:2] == (own, Role.LEADER):
+            if configuration is not None and probe.state_key()[:3:2] == (own, Role.LEADER):
                 self.protocol_checks.check_change(life, probe, index, configuration)
 
     def _check_cut(self, life: Life, shadow: Shadow, probe: Probe, keeps: int) -> None:
@@ -317,11 +317,11 @@ class Invariants:
         in_term, index, term = shadow.promise
         if keeps >= index or probe.first_index >= index or probe.term_at(index) == term:
             return
-        if probe.mark()[0] == in_term:
+        if probe.state_key()[0] == in_term:
             self._fail(f"{life.id} drops entry {index}, which it acknowledged in term {in_term}")
         shadow.promise = (in_term, keeps, shadow.term_at(keeps) or 0)
 
-    def _check_monotone(self, life: Life, before: Mark | None, mark: Mark) -> None:
+    def _check_monotone(self, life: Life, before: StateKey | None, mark: StateKey) -> None:
         """I5."""
         if mark[3] > max(mark[5], 1):
             self._fail(f"{life.id} commits {mark[3]}, its log ends at {mark[5]}")
@@ -336,7 +336,7 @@ class Invariants:
                 )
 
     def _check_calm(
-        self, life: Life, shadow: Shadow, probe: Probe, before: Mark | None, mark: Mark
+        self, life: Life, shadow: Shadow, probe: Probe, before: StateKey | None, mark: StateKey
     ) -> None:
         """Nobody votes against a leader that it heard a moment ago, unless that was arranged."""
         candidate = mark[1]
@@ -346,17 +346,21 @@ class Invariants:
         silent_s = life.clock.monotonic() - min(shadow.heard_before, shadow.heard)
         whom = (str(candidate), mark[0])
         granted_s = self._world.loop.time() - self._granted_at.get((life.id, *whom), -9.0)
-        arranged = granted_s < PROMISE_S or whom in self._transfers or whom == probe.promised_vote
+        arranged = (
+            granted_s < PROMISE_S or whom in self._transfers or whom == probe.granted_pre_vote
+        )
         if silent_s < STICKY_S and not arranged and mark[0] == before[0] + 1:
             self._fail(f"{life.id} votes for {candidate}, its leader spoke {silent_s:.3f} s ago")
 
     # Leaders -------------------------------------------------------------------------------
 
-    def _check_leader(self, life: Life, shadow: Shadow, probe: Probe, before: Mark | None) -> None:
+    def _check_leader(
+        self, life: Life, shadow: Shadow, probe: Probe, before: StateKey | None
+    ) -> None:
         term = shadow.term
         if before is None or before[2] is not Role.LEADER or before[0] != term:
             self._elected(life, shadow, probe, term)
-        elif probe.mark()[3] > before[3] and probe.term_at(probe.mark()[3]) != term:
+        elif probe.state_key()[3] > before[3] and probe.term_at(probe.state_key()[3]) != term:
             self._fail(f"{life.id} leads term {term} and commits an entry of an earlier one")
         for peer in [peer for peer in shadow.counted if peer not in probe.voters]:
             del shadow.counted[peer]  # it left; whoever comes back has another disk
@@ -364,7 +368,7 @@ class Invariants:
             if peer == life.id:
                 continue
             other = self.shadows[peer]
-            counted = probe.acked(peer)
+            counted = probe.match_index(peer)
             known = shadow.counted.get(peer, 0)
             if counted == known:
                 continue

@@ -71,7 +71,7 @@ class ProtocolChecks:
             manners.asked[peer, question] = epoch
         if probe is None or life.host.epoch(peer) != epoch:
             return
-        term = probe.mark()[0]
+        term = probe.state_key()[0]
         if isinstance(message, OLD_TERM_SENDERS) and message.term < term:
             manners.owes[peer] = (epoch, message.term)
         if isinstance(message, HigherTerm | PreVoteReply) and message.term > term:
@@ -146,7 +146,7 @@ class ProtocolChecks:
 
     def look(self, life: Life, probe: Probe) -> None:
         manners = self._of(life)
-        if probe.mark()[2] is Role.LEADER:
+        if probe.state_key()[2] is Role.LEADER:
             manners.led_at = life.clock.monotonic()
             self._check_ready(life, probe)
         manners.followed_at = max(manners.followed_at, probe.leader_contact_at)
@@ -157,10 +157,12 @@ class ProtocolChecks:
         """C3: an old term is contradicted, and a higher one adopted, by whoever hears of it."""
         life = manners.life
         for peer, (epoch, term) in manners.told.items():
-            if life.host.epoch(peer) == epoch and probe.mark()[0] < term:
-                self._fail(f"{life.id} goes on in term {probe.mark()[0]}, {peer} told it of {term}")
+            if life.host.epoch(peer) == epoch and probe.state_key()[0] < term:
+                self._fail(
+                    f"{life.id} goes on in term {probe.state_key()[0]}, {peer} told it of {term}"
+                )
         manners.told.clear()
-        if probe.mark()[6] > probe.durable_generation:
+        if probe.state_key()[6] > probe.durable_generation:
             return  # what it says of its term may still wait for the disk
         for peer, (epoch, term) in manners.owes.items():
             if life.host.epoch(peer) == epoch:
@@ -180,13 +182,13 @@ class ProtocolChecks:
 
     def _check_ready(self, life: Life, probe: Probe) -> None:
         """What a leader inherited is complete once an entry of its own term is applied."""
-        term, applied = probe.mark()[0], probe.mark()[4]
+        term, applied = probe.state_key()[0], probe.state_key()[4]
         if life.consensus.is_leader_ready and probe.term_at(applied) != term:
             self._fail(f"{life.id} is ready to lead term {term} with an applied index of {applied}")
 
     def check_change(self, life: Life, probe: Probe, index: int, members: MemberList) -> None:
         """A7: a leader changes the members as of `index`."""
-        term, commit = probe.mark()[0], probe.mark()[3]
+        term, commit = probe.state_key()[0], probe.state_key()[3]
         if probe.term_at(commit) != term:
             self._fail(f"{life.id} changes the members before it commits in term {term}")
         before = self._shadows[life.id].voters

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cluster.consensus import Role
-from cluster.consensus.inspection_for_tests import Mark, Probe
+from cluster.consensus.inspection_for_tests import Probe, StateKey
 from cluster.consensus.network.message_format import Append, Message, SnapshotChunk
 from cluster.consensus.snapshots.file import NAME, SnapshotFileError, validate
 
@@ -41,7 +41,7 @@ class Watched:
     """What was last seen of one life."""
 
     def __init__(self) -> None:
-        self.mark: Mark | None = None
+        self.mark: StateKey | None = None
         self.first = 0
         self.full_since_s: float | None = None
         self.streams: dict[str, Stream] = {}
@@ -70,7 +70,7 @@ class ResourceChecks:
         connection = life.host.end.epoch(peer)
         if stream is None or (stream.connection, stream.term) != (connection, message.term):
             stream = streams[peer] = Stream(connection, message.term)
-        acked = life.probe.acked(peer)
+        acked = life.probe.match_index(peer)
         if isinstance(message, SnapshotChunk):
             self._check_transfer(life, peer, stream, message.index, acked)
         elif message.count:
@@ -126,7 +126,7 @@ class ResourceChecks:
         if probe is None:
             return
         seen = self._of(life)
-        before, seen.mark = seen.mark, probe.mark()
+        before, seen.mark = seen.mark, probe.state_key()
         if seen.mark == before:
             return
         self._check_disk(life, probe, seen.mark)
@@ -136,7 +136,7 @@ class ResourceChecks:
                 self._check_tail(life, probe, before)
             seen.first = probe.first_index
 
-    def _check_disk(self, life: Life, probe: Probe, mark: Mark) -> None:
+    def _check_disk(self, life: Life, probe: Probe, mark: StateKey) -> None:
         """B1, ABA: what a node calls durable, its disk holds."""
         durable_log = life.host.durable_log
         if durable_log is None or (durable_log.damage and life.node.rot):
@@ -157,7 +157,9 @@ class ResourceChecks:
                     f"{(durable_log.term, durable_log.vote)}"
                 )
 
-    def _check_space(self, life: Life, probe: Probe, seen: Watched, before: Mark | None) -> None:
+    def _check_space(
+        self, life: Life, probe: Probe, seen: Watched, before: StateKey | None
+    ) -> None:
         """B8: a node whose disk is full takes nothing more in."""
         disk = life.host.disk
         if disk is None or not disk.is_full:
@@ -175,7 +177,7 @@ class ResourceChecks:
                 f"{life.id} takes entry {probe.last_index}, its disk is full since {since_s:.3f} s"
             )
 
-    def _check_tail(self, life: Life, probe: Probe, before: Mark) -> None:
+    def _check_tail(self, life: Life, probe: Probe, before: StateKey) -> None:
         """C5: compaction leaves a tail behind the snapshot, for followers that lag a little."""
         config = life.node.config
         newest = life.consensus.status().get("snapshot_index", 0)

@@ -39,9 +39,9 @@ from cluster.consensus.network.mesh import Mesh
 from cluster.consensus.network.peer_connection import Link
 from cluster.consensus.pysyncobj_patches import set_clock_and_randomness
 from cluster.history import History
-from cluster.history.background_writer import GATHER_SECONDS
+from cluster.history.background_writer import BATCH_WAIT_SECONDS
 from cluster.history.pruning_and_merging import Maintenance
-from cluster.machine.feature_level_support import Support
+from cluster.machine.feature_level_support import LevelSupport
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
 from quorate.clients.connection import fast_connection as dialed
@@ -68,7 +68,7 @@ def patch_nodes(stack: ExitStack, world: World) -> None:
         world.folder_synced(PROCESS.get())
 
     replace(stack, FileStorage, "sync_folder", sync_and_report)
-    replace(stack, cluster.node, "require_free", lambda address, flag: None)
+    replace(stack, cluster.node, "require_free_address", lambda address, flag: None)
     replace(stack, Vitals, "watch", lambda self: None)
     replace(stack, Maintenance, "start", lambda self: None)
     replace(stack, hashlib, "scrypt", _scrypt)
@@ -182,7 +182,7 @@ class LoopHistory(History):
         if self._timer is None or self._is_urgent():
             if self._timer is not None:
                 self._timer.cancel()
-            delay_s = 0.005 if self._is_urgent() else GATHER_SECONDS
+            delay_s = 0.005 if self._is_urgent() else BATCH_WAIT_SECONDS
             self._timer = asyncio.get_running_loop().call_later(delay_s, self.write_now)
 
     def _wait_for_work(self, retrying: bool) -> None:
@@ -199,7 +199,7 @@ class LoopHistory(History):
     def maintain(self) -> None:
         """Do all work of the maintenance thread, which erases the other side of a split."""
         self.write_now()
-        while self._upkeep.step():
+        while self._maintenance.step():
             pass
 
     def abandon(self) -> None:
@@ -218,7 +218,7 @@ class RaftStorage(Storage):
         self.history: LoopHistory | None = None
 
     def make_raft(
-        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: LevelSupport
     ) -> RaftState:
         sizes: dict[str, Any] = {"segment_bytes": SEGMENT_BYTES, **self._world.log_sizes}
         consensus = functools.partial(Consensus, host=self._host)

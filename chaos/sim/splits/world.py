@@ -26,7 +26,7 @@ from chaos.sim.splits.tenants import PATIENCE_S, Tenant
 from cluster.cells.node_integration import departed_tenants
 from cluster.machine import cells as tables
 from cluster.machine import invariants
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.cells import HOME
 from cluster.machine.effects import Effects
 from cluster.machine.splits import splits
@@ -199,7 +199,7 @@ class World(Simulation):
                 owners.add(cluster_id)
             if len(owners) > 1:
                 self.fail(f"two cells own {tenant} after entry {index} of {own}")
-        if not raft.split_off_at and (departed := at_once(departed_tenants(state))):
+        if not raft.split_off_at and (departed := run_to_end(departed_tenants(state))):
             self.fail(f"{own} has kept data of {departed}")
         self._note_steps(node, raft)
 

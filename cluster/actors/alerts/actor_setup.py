@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.evaluator import AlertWatch
+from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.actors.alerts.notification_sender import MAIL_SECONDS, Sender
 from cluster.actors.alerts.notification_worker import Notifier
 from cluster.actors.alerts.question_notifier import QuestionNotifier
@@ -21,7 +21,7 @@ from cluster.settings import Settings
 from quorate.wire.outgoing import AddressRules
 
 
-def sender_of(
+def build_sender(
     settings: Settings,
     raft: RaftState,
     clock: Clock,
@@ -43,11 +43,11 @@ def alert_duties(
     history: History,
 ) -> list[Actor]:
     """Return the leader's alert actors, and start counting job outcomes on this node."""
-    ended = Outcomes(lambda: raft.state)
-    raft.on_effects(lambda effects, _: ended.feed(effects), *ended.feeds_on)
-    sender = sender_of(settings, raft, clock, proposer.sealer.data_keys)
+    outcomes = Outcomes(lambda: raft.state)
+    raft.on_effects(lambda effects, _: outcomes.feed(effects), *outcomes.feeds_on)
+    sender = build_sender(settings, raft, clock, proposer.sealer.data_keys)
     return [
-        AlertWatch(raft, proposer, clock, ready, ended, history),
+        AlertEvaluator(raft, proposer, clock, ready, outcomes, history),
         QuestionNotifier(raft, proposer, clock),
         Notifier(raft, proposer, registry, polls, sender, settings.dashboard_url),
     ]

@@ -14,7 +14,13 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, EncodedTotals, Total, stored
+from cluster.history.hourly_and_daily_totals import (
+    DAY_MS,
+    HOUR_MS,
+    EncodedTotals,
+    Total,
+    read_encoded,
+)
 from cluster.history.record_types import HistoryError
 from cluster.projections.outcome_counts_for_alerts import Subject, subjects_of
 
@@ -24,15 +30,17 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("quorate.alerts")
 
-DAYS = 14
+BASELINE_DAYS = 14
 REFRESH_MS = 600_000
 RETRY_MS = 60_000
 
-USUAL_RUNS_MIN = 5  # A task with fewer completed jobs has no usual run time.
-USUAL_MS_MIN = 100.0  # Shorter run times consist mostly of network and commit latency.
-RUNS_MIN = 10  # The mean of fewer jobs counts only if it is also above the usual 99th percentile.
-USUAL_ENDED_MIN = 20  # A subject with fewer finished jobs has no usual failure rate.
-USUAL_RATE_MIN = 0.001  # The rate assumed for a subject that has hardly ever failed.
+BASELINE_RUNS_MIN = 5  # A task with fewer completed jobs has no usual run time.
+BASELINE_MS_MIN = 100.0  # Shorter run times consist mostly of network and commit latency.
+RECENT_RUNS_MIN = (
+    10  # The mean of fewer jobs counts only if it is also above the usual 99th percentile.
+)
+BASELINE_FINISHED_MIN = 20  # A subject with fewer finished jobs has no usual failure rate.
+BASELINE_RATE_MIN = 0.001  # The rate assumed for a subject that has hardly ever failed.
 FAILED_MIN = 5
 DEVIATIONS = 3  # Failures within this many standard deviations of the usual number are chance.
 
@@ -49,11 +57,11 @@ class Baseline(NamedTuple):
 
     @property
     def knows_run_time(self) -> bool:
-        return self.completed >= USUAL_RUNS_MIN
+        return self.completed >= BASELINE_RUNS_MIN
 
     @property
     def knows_failure_rate(self) -> bool:
-        return self.completed + self.failed >= USUAL_ENDED_MIN
+        return self.completed + self.failed >= BASELINE_FINISHED_MIN
 
     @property
     def failure_rate(self) -> float:
@@ -64,16 +72,16 @@ class Baseline(NamedTuple):
         if not completed or not self.knows_run_time:
             return 0.0
         mean_ms = busy_ms / completed
-        if completed < RUNS_MIN and mean_ms <= self.p99_ms:
+        if completed < RECENT_RUNS_MIN and mean_ms <= self.p99_ms:
             return 0.0
-        return mean_ms / max(self.mean_ms, USUAL_MS_MIN)
+        return mean_ms / max(self.mean_ms, BASELINE_MS_MIN)
 
     def failure_spike(self, completed: int, failed: int) -> float:
         """Return how many times more often than usual these jobs failed, or 0 if that is not
         certain."""
         if failed < FAILED_MIN or not self.knows_failure_rate:
             return 0.0
-        expected = (completed + failed) * max(self.failure_rate, USUAL_RATE_MIN)
+        expected = (completed + failed) * max(self.failure_rate, BASELINE_RATE_MIN)
         return failed / expected if failed > expected + DEVIATIONS * math.sqrt(expected) else 0.0
 
 
@@ -83,8 +91,10 @@ def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
     """
     yesterday_ms = now_ms - now_ms % DAY_MS - DAY_MS
     return [
-        *stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task", before_ms=yesterday_ms),
-        *stored(store.db, HOUR_MS, yesterday_ms, "task", before_ms=now_ms - 2 * HOUR_MS),
+        *read_encoded(
+            store.db, DAY_MS, now_ms - BASELINE_DAYS * DAY_MS, "task", before_ms=yesterday_ms
+        ),
+        *read_encoded(store.db, HOUR_MS, yesterday_ms, "task", before_ms=now_ms - 2 * HOUR_MS),
     ]
 
 
@@ -119,7 +129,7 @@ class Baselines:
 
     def __init__(self, history: History) -> None:
         self._history = history
-        self._found: Mapping[Subject, Baseline] | None = None
+        self._cached: Mapping[Subject, Baseline] | None = None
         self._read_ms = self._valid_ms = 0
 
     async def get(self, now_ms: int) -> Mapping[Subject, Baseline] | None:
@@ -131,6 +141,6 @@ class Baselines:
             except HistoryError as error:
                 log.warning("alerts cannot read the usual run times and failure rates: %s", error)
             else:
-                self._found = await asyncio.to_thread(baselines_of, buckets)
+                self._cached = await asyncio.to_thread(baselines_of, buckets)
                 self._valid_ms = REFRESH_MS
-        return self._found
+        return self._cached

@@ -9,7 +9,7 @@ from cluster.machine.feature_level_support import LEVEL_12
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 
 REMINDER_MS = 86_400_000
-EACH = "*"
+WILDCARD = "*"
 SCOPES = ("queue", "task", "schedule", "checkin")
 
 
@@ -73,25 +73,25 @@ class Reading(NamedTuple):
     text: str
 
 
-def is_about(alert: Alert, subject: str) -> bool:
+def covers_subject(alert: Alert, subject: str) -> bool:
     """Return whether the alert covers the subject. `red.*` covers all names that start with
     `red.`."""
-    if is_for_each(alert.subject):
-        return subject.startswith(alert.subject.removesuffix(EACH))
+    if is_wildcard(alert.subject):
+        return subject.startswith(alert.subject.removesuffix(WILDCARD))
     return alert.subject == subject
 
 
-def is_for_each(subject: str) -> bool:
-    return subject == EACH or subject.endswith(f".{EACH}")
+def is_wildcard(subject: str) -> bool:
+    return subject == WILDCARD or subject.endswith(f".{WILDCARD}")
 
 
-def is_reached(alert: Alert, reading: Reading) -> bool:
+def is_threshold_reached(alert: Alert, reading: Reading) -> bool:
     if WATCHES[alert.watch].floor:
         return reading.value < alert.limit
     return reading.value >= alert.limit
 
 
-def next_move(
+def next_transition(
     alert: Alert, incident: Incident | None, *, reached: bool, clear_for_ms: int, now_ms: int
 ) -> Move | None:
     """Return the incident's next transition, or None if nothing changes. `clear_for_ms` is how long

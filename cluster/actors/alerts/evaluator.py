@@ -15,15 +15,19 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.conditions_and_transitions import (
-    EACH,
     WATCHES,
-    is_about,
-    is_for_each,
-    is_reached,
-    next_move,
+    WILDCARD,
+    covers_subject,
+    is_threshold_reached,
+    is_wildcard,
+    next_transition,
 )
-from cluster.actors.alerts.incident_commands import PlannedTransition, escalation_of, moves
-from cluster.actors.alerts.watched_values import Measures, note_step_ms
+from cluster.actors.alerts.incident_commands import (
+    PlannedTransition,
+    escalation_of,
+    transition_commands,
+)
+from cluster.actors.alerts.watched_values import Measures, success_record_interval_ms
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
@@ -34,7 +38,7 @@ from cluster.machine.alerts.table import Alert, Incident, NoteSuccess, escalatio
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.queue_and_task_controls import MESSAGES
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.policy.next_expected_checkin import expected_ms
 from cluster.projections.outcome_counts_for_alerts import Outcomes
 from cluster.raft_state import RaftState
@@ -43,15 +47,15 @@ if TYPE_CHECKING:
     from cluster.actors.alerts.anomaly_baselines import Baselines
     from cluster.history.background_writer import History
 
-AT_ONCE = 500
+CHECKINS_PER_BATCH = 500
 
 CHECK_INTERVAL_S = 5.0
 OVERLAP_MS = 1_000  # An entry is applied slightly later than its timestamp.
-REST, REST_S_MAX = 50, 60.0  # Pause for REST times the CPU time of a round, up to REST_S_MAX.
+REST, PAUSE_S_MAX = 50, 60.0  # Pause for REST times the CPU time of a round, up to PAUSE_S_MAX.
 
-OF_TENANT_MAX = 100  # Open incidents per tenant.
+TENANT_INCIDENTS_MAX = 100  # Open incidents per tenant.
 # With this many open incidents, a wildcard alert opens no more, to leave space for other alerts.
-FULL_FOR_ALL, FULL_FOR_TENANT = 500, 800
+GLOBAL_WILDCARD_CUTOFF, TENANT_WILDCARD_CUTOFF = 500, 800
 
 
 class Ranking:
@@ -64,13 +68,13 @@ class Ranking:
         self._names = sorted(values)
         self._ranked = sorted((-value, name) for name, value in values.items())
 
-    def reached(self, limit: float, beginning: str) -> Iterator[str]:
-        """Yield the names that start with `beginning` and whose value has reached `limit`."""
-        if not beginning:
+    def reached(self, limit: float, prefix: str) -> Iterator[str]:
+        """Yield the names that start with `prefix` and whose value has reached `limit`."""
+        if not prefix:
             highest = takewhile(lambda each: -each[0] >= limit, self._ranked)
             return (name for _, name in highest)
-        first = bisect_left(self._names, beginning)
-        names = takewhile(lambda name: name.startswith(beginning), islice(self._names, first, None))
+        first = bisect_left(self._names, prefix)
+        names = takewhile(lambda name: name.startswith(prefix), islice(self._names, first, None))
         return (name for name in names if self._values[name] >= limit)
 
 
@@ -82,13 +86,13 @@ class Rankings:
     def __init__(self, measures: Measures, slices: Slices) -> None:
         self._measures = measures
         self._slices = slices
-        self._known: dict[tuple[str, str, int, bool], Ranking] = {}
+        self._cache: dict[tuple[str, str, int, bool], Ranking] = {}
 
     async def reached(self, alert: Alert) -> Iterator[str]:
         """Return the subjects that have reached the threshold of a wildcard alert."""
         # Alerts with the same key share a ranking.
         cache_key = (alert.watch, alert.scope, alert.window_ms, alert.for_ms > 0)
-        ranking = self._known.get(cache_key)
+        ranking = self._cache.get(cache_key)
         if ranking is None:
             values = {}
             for name in self._measures.names(alert):
@@ -96,8 +100,8 @@ class Rankings:
                 if reading is not None and reading.value > 0:
                     values[name] = reading.value
                 await self._slices.step()
-            ranking = self._known[cache_key] = Ranking(values)
-        return ranking.reached(alert.limit, alert.subject.removesuffix(EACH))
+            ranking = self._cache[cache_key] = Ranking(values)
+        return ranking.reached(alert.limit, alert.subject.removesuffix(WILDCARD))
 
 
 async def defer_unreported_checkins(raft: RaftState, proposer: Proposer, clock: Clock) -> None:
@@ -107,16 +111,16 @@ async def defer_unreported_checkins(raft: RaftState, proposer: Proposer, clock: 
     state, slices = raft.state, Slices(clock)
     now_ms, days = max(clock.now_ms(), state.now_ms), views.calendar_days(state)
     unreported = [row for row in checkins(state).rows() if row.unheard]
-    for start in range(0, len(unreported), AT_ONCE):
+    for start in range(0, len(unreported), CHECKINS_PER_BATCH):
         commands = []
-        for row in unreported[start : start + AT_ONCE]:
+        for row in unreported[start : start + CHECKINS_PER_BATCH]:
             due_ms = expected_ms(row.plan, row.name, now_ms, days)
             commands.append(HearCheckin(row.name, "unheard", due_ms))
             await slices.step()
         await proposer.propose_all(commands)
 
 
-class AlertWatch(Actor):
+class AlertEvaluator(Actor):
     name = "alerts"
 
     def __init__(
@@ -125,7 +129,7 @@ class AlertWatch(Actor):
         proposer: Proposer,
         clock: Clock,
         ready: ReadyQueues,
-        ended: Outcomes,
+        outcomes: Outcomes,
         history: History | None = None,
     ) -> None:
         super().__init__()
@@ -133,7 +137,7 @@ class AlertWatch(Actor):
         self._proposer = proposer
         self._clock = clock
         self._ready = ready
-        self._ended = ended
+        self._outcomes = outcomes
         self._history = history
         self._baselines: Baselines | None = None  # Created when an alert first needs them.
         # By incident id, since when the threshold is not reached.
@@ -158,13 +162,15 @@ class AlertWatch(Actor):
             pass  # The next round finds out whether the proposal was committed.
         finally:
             took_s = time.thread_time() - start_s
-            self._schedule_check(max(CHECK_INTERVAL_S, min(REST * took_s, REST_S_MAX)))
+            self._schedule_check(max(CHECK_INTERVAL_S, min(REST * took_s, PAUSE_S_MAX)))
 
     async def evaluate(self) -> None:
         """Evaluate every alert once."""
         now_ms, slices = self._now_ms(), Slices(self._clock)
-        before_ms, self._evaluated_ms = self._evaluated_ms - OVERLAP_MS, now_ms
-        measures = Measures(self._raft.state, self._ready, self._ended, now_ms, before_ms)
+        previous_round_ms, self._evaluated_ms = self._evaluated_ms - OVERLAP_MS, now_ms
+        measures = Measures(
+            self._raft.state, self._ready, self._outcomes, now_ms, previous_round_ms
+        )
         measures.led_since_ms = self._led_since_ms
         rankings = Rankings(measures, slices)
         # Also evaluate the subjects of open incidents, which an edited alert may no longer cover.
@@ -186,21 +192,31 @@ class AlertWatch(Actor):
                 continue  # A later release created this alert.
             if alert.watch == "silence":
                 await self._note_success(alert, measures.succeeded_ms(alert))
-            known = open_subjects.get(alert.name, {})
-            new = [alert.subject]
-            if is_for_each(alert.subject):
-                reached = (name for name in await rankings.reached(alert) if name not in known)
-                new = [*islice(reached, self._incident_allowance(alert))]
+            incident_subjects = open_subjects.get(alert.name, {})
+            new_subjects = [alert.subject]
+            if is_wildcard(alert.subject):
+                reached = (
+                    name for name in await rankings.reached(alert) if name not in incident_subjects
+                )
+                new_subjects = [*islice(reached, self._incident_allowance(alert))]
             transitions = []
-            for subject in dict.fromkeys((*new, *known)):
-                transitions += self._evaluate(alert, subject, measures)
+            for subject in dict.fromkeys((*new_subjects, *incident_subjects)):
+                transitions += self._evaluate_subject(alert, subject, measures)
                 await slices.step()
             # Create no reminders while notifications are paused, because they would pile up.
-            is_held = any(self._raft.state.tables.controls.pauses(*MESSAGES))
-            for to in ("pending", "firing", *(() if is_held else ("reminder",)), "over"):
-                await self._turn(alert, [turn for turn in transitions if turn.to == to])
-            if known and not is_held:
-                await self._escalate(alert, known)
+            is_paused = any(self._raft.state.tables.controls.pauses(*NOTIFICATION_LANE))
+            for target_state in (
+                "pending",
+                "firing",
+                *(() if is_paused else ("reminder",)),
+                "over",
+            ):
+                await self._propose_transitions(
+                    alert,
+                    [transition for transition in transitions if transition.to == target_state],
+                )
+            if incident_subjects and not is_paused:
+                await self._escalate(alert, incident_subjects)
 
     async def _escalate(self, alert: Alert, subjects: Iterable[str]) -> None:
         """Escalate the incidents that nobody has acknowledged in time. An incident whose condition
@@ -226,23 +242,31 @@ class AlertWatch(Actor):
         """Return how many more incidents a wildcard alert may open without crowding out other
         alerts or tenants."""
         state = self._raft.state
-        table = state.tables.incidents.open
+        open_incidents = state.tables.incidents.open
         guaranteed = 0
         if state.level >= LEVEL_12:
             used = state.tables.incidents.usage.of_tenant(state, prefix_owner(alert.name))
-            guaranteed = max(OF_TENANT_MAX - used, 0)
-        beginning = alert.subject.removesuffix(EACH)
-        if not beginning:
-            return max(FULL_FOR_ALL - len(table), guaranteed)
-        taken = sum(name.startswith(beginning) for name, _ in table)
-        return max(min(FULL_FOR_TENANT - len(table), OF_TENANT_MAX - taken), guaranteed)
+            guaranteed = max(TENANT_INCIDENTS_MAX - used, 0)
+        prefix = alert.subject.removesuffix(WILDCARD)
+        if not prefix:
+            return max(GLOBAL_WILDCARD_CUTOFF - len(open_incidents), guaranteed)
+        tenant_incidents = sum(name.startswith(prefix) for name, _ in open_incidents)
+        return max(
+            min(
+                TENANT_WILDCARD_CUTOFF - len(open_incidents),
+                TENANT_INCIDENTS_MAX - tenant_incidents,
+            ),
+            guaranteed,
+        )
 
-    def _evaluate(self, alert: Alert, subject: str, measures: Measures) -> list[PlannedTransition]:
+    def _evaluate_subject(
+        self, alert: Alert, subject: str, measures: Measures
+    ) -> list[PlannedTransition]:
         """Measure one subject of an alert, such as a queue, and return the state change that its
         incident needs, as a list of at most one.
         """
         incident = self._raft.state.tables.incidents.find(alert.name, subject)
-        if not is_about(alert, subject):
+        if not covers_subject(alert, subject):
             return [
                 PlannedTransition(
                     subject, incident, "over", "the alert no longer watches this subject"
@@ -251,27 +275,35 @@ class AlertWatch(Actor):
         reading = measures.read(alert, subject)
         if reading is None:
             return []  # The value is unknown, so the incident keeps its state.
-        reached, now_ms, clear_for_ms = is_reached(alert, reading), self._now_ms(), 0
+        reached, now_ms, clear_for_ms = is_threshold_reached(alert, reading), self._now_ms(), 0
         if incident is not None:
             if reached:
                 self._clear_since_ms.pop(incident.id, None)
             else:
                 clear_for_ms = now_ms - self._clear_since_ms.setdefault(incident.id, now_ms)
-        move = next_move(alert, incident, reached=reached, clear_for_ms=clear_for_ms, now_ms=now_ms)
+        move = next_transition(
+            alert, incident, reached=reached, clear_for_ms=clear_for_ms, now_ms=now_ms
+        )
         table = responses(self._raft.state)
         if move == "reminder" and incident is not None and table.of(incident.id).acknowledged_ms:
             return []
         return [] if move is None else [PlannedTransition(subject, incident, move, reading.text)]
 
-    async def _turn(self, alert: Alert, transitions: Sequence[PlannedTransition]) -> None:
+    async def _propose_transitions(
+        self, alert: Alert, transitions: Sequence[PlannedTransition]
+    ) -> None:
         if transitions:
-            await self._proposer.propose_all(moves(self._raft.state, alert, transitions))
-        for turn in transitions:
-            if turn.to == "over" and turn.incident is not None:
-                self._clear_since_ms.pop(turn.incident.id, None)
+            await self._proposer.propose_all(
+                transition_commands(self._raft.state, alert, transitions)
+            )
+        for transition in transitions:
+            if transition.to == "over" and transition.incident is not None:
+                self._clear_since_ms.pop(transition.incident.id, None)
 
     async def _note_success(self, alert: Alert, at_ms: int) -> None:
-        if at_ms - alert.succeeded_ms >= note_step_ms(alert) or (at_ms and not alert.succeeded_ms):
+        if at_ms - alert.succeeded_ms >= success_record_interval_ms(alert) or (
+            at_ms and not alert.succeeded_ms
+        ):
             await self._proposer.propose(NoteSuccess(alert.name, at_ms))
 
     def _now_ms(self) -> int:

@@ -36,11 +36,12 @@ MESSAGE = JobSpec(
     # Includes the wait behind a slow mail server. The sender has its own timeouts.
     timeout_ms=14_400_000,
 )
-PAGING: tuple[str, ...] = ("pagerduty",)  # The kinds of channels that page people.
-KINDS = ("webhook", "slack", "email", *PAGING)
-REPORTED_MAX = 100  # Channels per incident.
-# Above EACH_MAX simultaneous messages of one alert, one summary names up to NAMED_MAX subjects.
-EACH_MAX, NAMED_MAX = 5, 20
+PAGING_KINDS: tuple[str, ...] = ("pagerduty",)  # The kinds of channels that page people.
+KINDS = ("webhook", "slack", "email", *PAGING_KINDS)
+NOTIFIED_CHANNELS_MAX = 100  # Channels per incident.
+# Above SEPARATE_MESSAGES_MAX simultaneous messages of one alert, one summary names up to NAMED_MAX
+# subjects.
+SEPARATE_MESSAGES_MAX, NAMED_MAX = 5, 20
 TEXT_CHARACTERS_MAX = 2_000
 
 _encode = msgspec.json.encode
@@ -55,35 +56,42 @@ class PlannedTransition(NamedTuple):
     text: str
 
 
-def moves(
+def transition_commands(
     state: State, alert: Alert, transitions: Sequence[PlannedTransition]
 ) -> list[MoveIncident]:
     """Build the commands for incidents that make the same transition. If there are many, one
     summary message covers them all."""
     announced, key = _to_announce(state, transitions), ""
-    kinds = {turn.subject: KINDS for turn in announced}
-    texts = {turn.subject: f"{turn.text}{_with_others(state, turn)}" for turn in announced}
-    if len(announced) > EACH_MAX:
+    kinds = {transition.subject: KINDS for transition in announced}
+    texts = {
+        transition.subject: f"{transition.text}{_group_suffix(state, transition)}"
+        for transition in announced
+    }
+    if len(announced) > SEPARATE_MESSAGES_MAX:
         first, *others = announced
-        names = ", ".join(turn.subject for turn in others[:NAMED_MAX])
+        names = ", ".join(transition.subject for transition in others[:NAMED_MAX])
         more = ", ..." if len(others) > NAMED_MAX else ""
         texts[first.subject] = (
             f"{first.text}; the same applies to {len(others)} others: {names}{more}"
         )
         # A paging service needs a separate resolution for each incident key.
-        kinds = {turn.subject: PAGING for turn in others} if first.to == "over" else {}
+        kinds = (
+            {transition.subject: PAGING_KINDS for transition in others}
+            if first.to == "over"
+            else {}
+        )
         kinds[first.subject] = KINDS
         key = new_key()
     return [
-        _move(
-            state, alert, turn._replace(text=texts.get(turn.subject, turn.text)),
-            kinds.get(turn.subject, ()), key or new_key(),
+        _transition_command(
+            state, alert, transition._replace(text=texts.get(transition.subject, transition.text)),
+            kinds.get(transition.subject, ()), key or new_key(),
         )
-        for turn in transitions
+        for transition in transitions
     ]  # fmt: skip
 
 
-def ends(state: State, alert: Alert) -> list[MoveIncident]:
+def deletion_commands(state: State, alert: Alert) -> list[MoveIncident]:
     """Resolve the incidents of an alert that is being deleted. Only paging channels are notified,
     because they keep paging until the incident is resolved."""
     rows = [row for row in state.tables.incidents.rows() if row.alert == alert.name]
@@ -91,9 +99,16 @@ def ends(state: State, alert: Alert) -> list[MoveIncident]:
         PlannedTransition(row.subject, row, "over", "the alert was deleted") for row in rows
     ]
     announced = _to_announce(
-        state, [turn for turn in transitions if turn.incident and not turn.incident.over_ms]
+        state,
+        [
+            transition
+            for transition in transitions
+            if transition.incident and not transition.incident.over_ms
+        ],
     )
-    return [_move(state, alert, turn, PAGING, "") for turn in announced]
+    return [
+        _transition_command(state, alert, transition, PAGING_KINDS, "") for transition in announced
+    ]
 
 
 def acknowledgement(state: State, row: Incident, by: str) -> AcknowledgeIncident:
@@ -113,9 +128,9 @@ def _notification_jobs(
     state: State, row: Incident, event: str, channels: Sequence[str]
 ) -> JobGroup | None:
     """Build one notification job for each of these channels that still exists."""
-    about = {"alert": row.alert, "subject": row.subject, "event": event, "text": row.text}
+    fields = {"alert": row.alert, "subject": row.subject, "event": event, "text": row.text}
     names = [name for name in channels if name in state.tables.channels.by_name]
-    payloads = [_encode({"channel": name, **about}) for name in names]
+    payloads = [_encode({"channel": name, **fields}) for name in names]
     return JobGroup(MESSAGE, payloads) if payloads else None
 
 
@@ -130,54 +145,68 @@ def _to_announce(state: State, transitions: Sequence[PlannedTransition]) -> list
     announced in one message share a key. They get one reminder, and one resolution when the last of
     them ends.
     """
-    by_name: dict[str, PlannedTransition] = {}
-    for turn in transitions:
-        row = turn.incident
-        if turn.to == "firing":
-            by_name[turn.subject] = turn
+    by_group: dict[str, PlannedTransition] = {}
+    for transition in transitions:
+        row = transition.incident
+        if transition.to == "firing":
+            by_group[transition.subject] = transition
         elif row is not None and (row.notified or row.job_ids):
-            by_name.setdefault(_name(row), turn)
+            by_group.setdefault(_group_key(row), transition)
     if transitions and transitions[0].to == "over":
-        ending = {turn.incident.id for turn in transitions if turn.incident is not None}
+        ending = {
+            transition.incident.id for transition in transitions if transition.incident is not None
+        }
         table = state.tables.incidents
         for incident_id in table.open.values():
             if incident_id not in ending:
-                by_name.pop(_name(table.by_id[incident_id]), None)
-    return list(by_name.values())
+                by_group.pop(_group_key(table.by_id[incident_id]), None)
+    return list(by_group.values())
 
 
-def _with_others(state: State, turn: PlannedTransition) -> str:
+def _group_suffix(state: State, transition: PlannedTransition) -> str:
     """Return the text that ends a resolution message and counts the other incidents that were
     announced in the same notification, or "" if there are none.
     """
-    row = turn.incident
-    if turn.to != "over" or row is None or not row.key:
+    row = transition.incident
+    if transition.to != "over" or row is None or not row.key:
         return ""
     others = sum(each.key == row.key for each in state.tables.incidents.rows()) - 1
     return f"; the same applies to the {others} others that were reported with it" if others else ""
 
 
-def _name(row: Incident) -> str:
+def _group_key(row: Incident) -> str:
     return row.key or str(row.id)
 
 
-def _move(
-    state: State, alert: Alert, turn: PlannedTransition, kinds: Container[str], key: str
+def _transition_command(
+    state: State, alert: Alert, transition: PlannedTransition, kinds: Container[str], key: str
 ) -> MoveIncident:
     """Build the command for one transition, with notification jobs for channels of these
     `kinds`."""
-    messages, incident = None, turn.incident
+    messages, incident = None, transition.incident
     notified = alert.notify if incident is None else (*incident.notified, *alert.notify)
-    notified = tuple(dict.fromkeys(notified))[:REPORTED_MAX]
+    notified = tuple(dict.fromkeys(notified))[:NOTIFIED_CHANNELS_MAX]
     # Send the resolution to every channel that got the alert, even if the alert no longer lists it.
-    known = state.tables.channels.by_name
-    names = notified if turn.to == "over" else alert.notify
-    names = tuple(name for name in names if name in known and known[name].kind in kinds)
+    channels = state.tables.channels.by_name
+    names = notified if transition.to == "over" else alert.notify
+    names = tuple(name for name in names if name in channels and channels[name].kind in kinds)
     if names:
-        about = {"alert": alert.name, "subject": turn.subject, "event": turn.to, "text": turn.text}
-        messages = JobGroup(MESSAGE, [_encode({"channel": name, **about}) for name in names])
-    moved, text = 0 if incident is None else incident.moves, turn.text[:TEXT_CHARACTERS_MAX]
-    if state.level < LEVEL_9 or turn.to == "pending":
-        return MoveIncident(alert.name, turn.subject, turn.to, moved, text, messages)
-    key = key if turn.to == "firing" else ""
-    return MoveIncident(alert.name, turn.subject, turn.to, moved, text, messages, key, notified)
+        fields = {
+            "alert": alert.name,
+            "subject": transition.subject,
+            "event": transition.to,
+            "text": transition.text,
+        }
+        messages = JobGroup(MESSAGE, [_encode({"channel": name, **fields}) for name in names])
+    move_count, text = (
+        0 if incident is None else incident.moves,
+        transition.text[:TEXT_CHARACTERS_MAX],
+    )
+    if state.level < LEVEL_9 or transition.to == "pending":
+        return MoveIncident(
+            alert.name, transition.subject, transition.to, move_count, text, messages
+        )
+    key = key if transition.to == "firing" else ""
+    return MoveIncident(
+        alert.name, transition.subject, transition.to, move_count, text, messages, key, notified
+    )

@@ -16,12 +16,12 @@ import msgspec
 from cluster.machine.alerts.channels import Channel
 from cluster.machine.alerts.table import Alert, Incident, IncidentResponse
 
-PAGERDUTY = "https://events.pagerduty.com/v2/enqueue"
+PAGERDUTY_URL = "https://events.pagerduty.com/v2/enqueue"
 SECRET_PREFIX = "whsec_"
 BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
-UNREADABLE = "this secret is not base64, which Standard Webhooks libraries require"
+SECRET_NOT_BASE64 = "this secret is not base64, which Standard Webhooks libraries require"
 SUMMARY_CHARACTERS_MAX = 1_000
-HEADS = {
+TITLE_PREFIXES = {
     "firing": "Alert",
     "reminder": "Still",
     "escalated": "Escalated",
@@ -39,7 +39,7 @@ class Message(NamedTuple):
     duplicates."""
 
     id: str
-    event: str  # a key of HEADS
+    event: str  # a key of TITLE_PREFIXES
     alert: Alert
     incident: Incident
     cluster: str  # The base URL of the dashboard or the leader.
@@ -69,7 +69,7 @@ class Message(NamedTuple):
         return f"{self.alert.scope} {self.incident.subject}".strip()
 
     @property
-    def page(self) -> str:
+    def page_url(self) -> str:
         """The URL of the dashboard page with the details. Empty if no address is known."""
         if not self.cluster:
             return ""
@@ -81,7 +81,7 @@ class Message(NamedTuple):
     def title(self) -> str:
         about = f" ({self.subject})" if self.subject else ""
         by = f" by {self.response.acknowledged_by}" if self.event == "acknowledged" else ""
-        return f"{HEADS[self.event]}{by}: {self.alert.name}{about}: {self.incident.text}"
+        return f"{TITLE_PREFIXES[self.event]}{by}: {self.alert.name}{about}: {self.incident.text}"
 
     @property
     def kind(self) -> str:
@@ -115,7 +115,7 @@ class Message(NamedTuple):
             lines.append(f"Nobody has acknowledged incident {self.incident.id}.")
         if self.alert.note:
             lines.append(self.alert.note)
-        lines.append(f"since {iso(self.incident.began_ms)}, {self.page}")
+        lines.append(f"since {iso(self.incident.began_ms)}, {self.page_url}")
         return "\n".join(lines)
 
 
@@ -170,7 +170,9 @@ def _webhook(channel: Channel, message: Sendable, now_ms: int) -> Request:
     }
     if channel.secret:
         signed = f"{message.id}.{seconds}.".encode() + body
-        digests = [hmac.digest(key, signed, hashlib.sha256) for key in _keys_of(channel.secret)]
+        digests = [
+            hmac.digest(key, signed, hashlib.sha256) for key in _signing_keys(channel.secret)
+        ]
         signatures = [f"v1,{base64.b64encode(digest).decode()}" for digest in digests]
         headers["webhook-signature"] = " ".join(signatures)
     return Request(channel.url, headers, body)
@@ -186,7 +188,7 @@ def library_key(secret: str) -> bytes:
         return b""
 
 
-def _keys_of(secret: str) -> list[bytes]:
+def _signing_keys(secret: str) -> list[bytes]:
     """Return the signing keys. The secret's raw text may be a second key, for receivers that were
     written for earlier releases."""
     library = library_key(secret)
@@ -200,8 +202,8 @@ def _slack(channel: Channel, message: Sendable) -> tuple[str, Any]:
     """Build a Slack message. Mattermost, Rocket.Chat and Discord (with /slack appended to the URL)
     accept the same format."""
     text = message.text
-    for sign, written in (("&", "&amp;"), ("<", "&lt;"), (">", "&gt;")):
-        text = text.replace(sign, written)
+    for character, entity in (("&", "&amp;"), ("<", "&lt;"), (">", "&gt;")):
+        text = text.replace(character, entity)
     return channel.url, {"text": text, "mrkdwn": False}
 
 
@@ -211,7 +213,7 @@ def _pagerduty(channel: Channel, message: Message) -> tuple[str, Any]:
         "event_action": PAGERDUTY_ACTIONS.get(message.event, "trigger"),
         "dedup_key": message.key,
         "client": "Quorate",
-        "client_url": message.page,
+        "client_url": message.page_url,
         "payload": {
             "summary": message.title[:SUMMARY_CHARACTERS_MAX],
             "source": message.cluster or "quorate",
@@ -219,4 +221,4 @@ def _pagerduty(channel: Channel, message: Message) -> tuple[str, Any]:
             "custom_details": {"note": message.alert.note, "text": message.text},
         },
     }
-    return channel.url or PAGERDUTY, event
+    return channel.url or PAGERDUTY_URL, event

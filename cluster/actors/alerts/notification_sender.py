@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from urllib.parse import unquote, urlsplit
 
 from cluster.actors.alerts.notification_formats import (
-    UNREADABLE,
+    SECRET_NOT_BASE64,
     Message,
     Sendable,
     library_key,
     request_of,
 )
 from cluster.actors.daemon_threads import run_in_daemon_thread
-from cluster.actors.payloads.command_encryption import opened_row
+from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.tenant_key_cache import DataKeys, KeyMissing
 from cluster.clock import Clock
 from cluster.encryption_at_rest import CannotEncrypt, Encryption
@@ -28,9 +28,9 @@ from quorate.wire.parsing.retry_after import retry_after_seconds
 from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress, filled, filled_url
 from quorate.wire.parsing.url_credential_masking import HIDDEN
 
-SECONDS = 20.0
+HTTP_TIMEOUT_S = 20.0
 MAIL_SECONDS = 900.0  # The total timeout for a mail server that responds, but slowly.
-ANSWER_BYTES_MAX = 2_000
+RESPONSE_BYTES_MAX = 2_000
 GONE = 410  # The only final HTTP error. Somebody may fix any other, such as a wrong key.
 SECRET_CHARACTERS = 8  # A shorter secret is not redacted, because it could be an ordinary word.
 TOKEN_CHARACTERS = 16  # A URL segment of this length is treated as a secret.
@@ -40,8 +40,8 @@ WAIT_SECONDS_MAX = 300  # Caps the receiver's Retry-After, because alerts are ur
 class NotSent(Exception):
     """A notification was not delivered.
 
-    `is_final` means that a retry would fail too. `taken` lists the recipients who did receive it.
-    `after_s` is the retry delay that the receiver asked for, if any.
+    `is_final` means that a retry would fail too. `delivered_to` lists the recipients who did
+    receive it. `retry_after_s` is the retry delay that the receiver asked for, if any.
     """
 
     def __init__(
@@ -54,8 +54,8 @@ class NotSent(Exception):
     ) -> None:
         super().__init__(text)
         self.is_final = is_final
-        self.taken = taken
-        self.after_s = after_s
+        self.delivered_to = taken
+        self.retry_after_s = after_s
 
 
 class Sender:
@@ -91,45 +91,44 @@ class Sender:
                     f"resolving it failed: {error}"
                 )
         secret = filled(self._decrypted(channel).secret, self._secret)
-        is_read = channel.kind != "webhook" or not secret or library_key(secret)
-        return response_text if is_read else f"{response_text}; but {UNREADABLE}"
+        is_secret_valid = channel.kind != "webhook" or not secret or library_key(secret)
+        return response_text if is_secret_valid else f"{response_text}; but {SECRET_NOT_BASE64}"
 
     async def send(
-        self, channel: Channel, notification: Sendable, taken: Sequence[str] = ()
+        self, channel: Channel, notification: Sendable, delivered_to: Sequence[str] = ()
     ) -> str:
-        """Send a message and return a short description of the response. `taken` lists recipients
-        to skip. Raises NotSent, whose text contains no secrets."""
+        """Send a message and return a short description of the response. `delivered_to` lists
+        recipients to skip. Raises NotSent, whose text contains no secrets."""
         channel = self._decrypted(channel)
         if channel.kind == "email":
-            return await self._mail(channel, notification, taken)
+            return await self._mail(channel, notification, delivered_to)
         url, secret = filled_url(channel.url, self._secret), filled(channel.secret, self._secret)
-        full = Channel(channel.name, channel.kind, url, secret)
-        request = request_of(full, notification, self._clock.now_ms())
+        resolved_channel = Channel(channel.name, channel.kind, url, secret)
+        request = request_of(resolved_channel, notification, self._clock.now_ms())
         try:
-            answer = await self._outgoing.send(
+            response = await self._outgoing.send(
                 "POST", request.url, data=request.body, headers=request.headers,
-                seconds=SECONDS, bytes_max=ANSWER_BYTES_MAX,
+                seconds=HTTP_TIMEOUT_S, bytes_max=RESPONSE_BYTES_MAX,
             )  # fmt: skip
         except NotAllowed as error:
             raise NotSent(str(error)) from None
         except NotAnswered as error:
             raise NotSent(f"the request got no response: {error}") from None
-        if 200 <= answer.status < 300:
-            return f"the receiver answered with HTTP status {answer.status}"
+        if 200 <= response.status < 300:
+            return f"the receiver answered with HTTP status {response.status}"
         response_text = " ".join(
-            _without_secrets(full, answer.body.decode(errors="replace")).split()
+            _without_secrets(resolved_channel, response.body.decode(errors="replace")).split()
         )
-        text = (
-            f"the receiver answered with HTTP status {answer.status}: {response_text:.300}".rstrip(
-                ": "
-            )
-        )
-        after_s = retry_after_seconds(answer.headers.get("Retry-After"))
+        text = f"the receiver answered with HTTP status {response.status}: {response_text:.300}"
+        text = text.rstrip(": ")
+        after_s = retry_after_seconds(response.headers.get("Retry-After"))
         if after_s is not None:
             after_s = min(after_s, WAIT_SECONDS_MAX)
-        raise NotSent(text, answer.status == GONE, after_s=after_s)
+        raise NotSent(text, response.status == GONE, after_s=after_s)
 
-    async def _mail(self, channel: Channel, notification: Sendable, taken: Sequence[str]) -> str:
+    async def _mail(
+        self, channel: Channel, notification: Sendable, delivered_to: Sequence[str]
+    ) -> str:
         from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
 
         try:
@@ -143,7 +142,9 @@ class Sender:
             notification.text,
             notification.id,
         )
-        delivery = Delivery(server, channel.sender, channel.receivers, mail, self._rules, taken)
+        delivery = Delivery(
+            server, channel.sender, channel.receivers, mail, self._rules, delivered_to
+        )
         try:
             async with asyncio.timeout(self._mail_seconds):
                 await run_in_daemon_thread(delivery.run)
@@ -174,16 +175,16 @@ class Sender:
 
 def decrypted_channel(data_keys: DataKeys, channel: Channel) -> Channel:
     """Return the channel with its fields decrypted. Raises KeyMissing."""
-    return opened_row(data_keys, channel, data_keys.owner_of(channel.name))
+    return decrypted_row(data_keys, channel, data_keys.owner_of(channel.name))
 
 
 def _without_secrets(channel: Channel, response_text: str) -> str:
     """Redact the channel's URL and secret from a response. Many servers echo the request in their
     errors, and the URL alone may be enough to post to the channel."""
-    at = urlsplit(channel.url)
-    place = f"{at.path}?{at.query}"
-    tokens = (each for each in re.split("[/?&=]", place) if len(each) >= TOKEN_CHARACTERS)
-    for secret in (place, at.path, at.query, channel.secret, *tokens):
+    url = urlsplit(channel.url)
+    path_and_query = f"{url.path}?{url.query}"
+    tokens = (each for each in re.split("[/?&=]", path_and_query) if len(each) >= TOKEN_CHARACTERS)
+    for secret in (path_and_query, url.path, url.query, channel.secret, *tokens):
         if len(secret) >= SECRET_CHARACTERS:
             for form in {secret, unquote(secret), html.escape(secret)}:
                 response_text = response_text.replace(form, HIDDEN)

@@ -22,7 +22,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.alerts.conditions_and_transitions import describe_scope
 from cluster.actors.alerts.notification_formats import Message, Sendable
 from cluster.actors.alerts.notification_sender import NotSent, Sender
-from cluster.actors.alerts.question_notifier import EVENT, message_of
+from cluster.actors.alerts.question_notifier import QUESTION_EVENT, message_of
 from cluster.actors.alerts.watched_values import NOTIFY, QUEUE
 from cluster.actors.payloads.tenant_key_cache import KeyMissing
 from cluster.actors.proposals.proposer import Proposer
@@ -34,7 +34,7 @@ from cluster.machine.alerts.table import Alert, responses
 from cluster.machine.durable.questions import questions
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9
-from cluster.machine.queue_and_task_controls import MESSAGES
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.raft_state import RaftState
 from quorate.wire.frames.from_node import Assignment
@@ -46,8 +46,8 @@ Defer = Callable[[Sequence[Assignment], NotSent | None], Awaitable[None]]
 
 SLOTS = 100
 WAIT_S = 2.0
-HELD_S = 10.0
-FULL_MS = 30_000  # The delay for a message that did not fit into its channel's lane.
+BLOCKED_RETRY_S = 10.0
+LANE_FULL_DELAY_MS = 30_000  # The delay for a message that did not fit into its channel's lane.
 ERROR_CHARACTERS_MAX = 500
 WORKER = WorkerSpec("notifications", SLOTS, (QUEUE,), (NOTIFY,), protocol="poll")
 
@@ -62,9 +62,9 @@ class Lanes:
     after such an error or because their lane is full.
     """
 
-    def __init__(self, deliver: Deliver, put_off: Defer) -> None:
+    def __init__(self, deliver: Deliver, defer: Defer) -> None:
         self._deliver = deliver
-        self._defer = put_off
+        self._defer = defer
         self._waiting: dict[str, deque[Assignment]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -153,24 +153,28 @@ class Notifier(Actor):
         await self._sender.close()
 
     def _on_effects(self, effects: Effects, index: int) -> None:
-        if self._active and self._is_wanted:
+        if self._active and self._has_work:
             self.tell("check")
 
     @property
-    def _is_wanted(self) -> bool:
+    def _has_work(self) -> bool:
         tables = self._raft.state.tables
         queue = tables.queues.get(QUEUE)
-        return queue is not None and queue.ready > 0 and not any(tables.controls.pauses(*MESSAGES))
+        return (
+            queue is not None
+            and queue.ready > 0
+            and not any(tables.controls.pauses(*NOTIFICATION_LANE))
+        )
 
     async def receive(self, message: Any) -> None:
-        if not self._is_wanted:
+        if not self._has_work:
             return
         try:
             worker_id = await self._polls.register(WORKER)
-            is_held = await self._deliver_all(worker_id)
+            is_blocked = await self._deliver_all(worker_id)
             await self._registry.leave(worker_id)
-            if is_held:  # A limit blocks the jobs. Registering again at once would fill the log.
-                await asyncio.sleep(HELD_S)
+            if is_blocked:  # A limit blocks the jobs. Registering again at once would fill the log.
+                await asyncio.sleep(BLOCKED_RETRY_S)
                 self.tell("check")
         except (NotLeader, OutcomeUnknown, Overloaded, KeyError):
             await asyncio.sleep(WAIT_S)  # The abandoned worker will time out, which frees its jobs.
@@ -182,10 +186,10 @@ class Notifier(Actor):
         async def deliver(job: Assignment) -> NotSent | None:
             return await self._deliver(worker_id, job)
 
-        async def put_off(jobs: Sequence[Assignment], error: NotSent | None) -> None:
+        async def defer(jobs: Sequence[Assignment], error: NotSent | None) -> None:
             await self._registry.fail(worker_id, [_failure(job, error) for job in jobs])
 
-        lanes, is_held = Lanes(deliver, put_off), True
+        lanes, is_blocked = Lanes(deliver, defer), True
         try:
             while (jobs := await self._polls.poll(worker_id, SLOTS - lanes.jobs, WAIT_S)) or (
                 lanes.jobs
@@ -194,20 +198,20 @@ class Notifier(Actor):
                 for job in jobs:
                     by_channel.setdefault(_payload(job).channel, []).append(job)
                 await lanes.add(by_channel)
-                is_held = False
+                is_blocked = False
         finally:
             lanes.close()
-        return is_held
+        return is_blocked
 
     async def _deliver(self, worker_id: int, job: Assignment) -> NotSent | None:
         """Send one message and record the outcome. Return the error if it was not delivered."""
         try:
-            letter = self._build_delivery(job)
-            delivery_result = letter.delivery_result or await self._send(job, letter)
+            delivery = self._build_delivery(job)
+            delivery_result = delivery.delivery_result or await self._send(job, delivery)
         except NotSent as error:
             log.warning("an alert was not delivered (job %d): %s", job.job_id, error)
-            if error.taken:
-                state = msgspec.json.encode(error.taken)
+            if error.delivered_to:
+                state = msgspec.json.encode(error.delivered_to)
                 await self._registry.checkpoint(worker_id, [(job.job_id, job.attempt, state)])
             await self._registry.fail(worker_id, [_failure(job, error)])
             return error
@@ -215,26 +219,26 @@ class Notifier(Actor):
         await self._registry.complete(worker_id, [job.job_id], [job.attempt], [output], None)
         return None
 
-    async def _send(self, job: Assignment, letter: _Delivery) -> str:
+    async def _send(self, job: Assignment, delivery: _Delivery) -> str:
         try:
             delivery_result = await self._sender.send(
-                letter.channel, letter.message, _delivered_recipients(job)
+                delivery.channel, delivery.message, _delivered_recipients(job)
             )
         except NotSent as error:
-            await self._note(letter.channel, str(error))
+            await self._record_delivery(delivery.channel, str(error))
             raise
-        await self._note(letter.channel, "")
+        await self._record_delivery(delivery.channel, "")
         return delivery_result
 
-    async def _note(self, channel: Channel, error: str) -> None:
+    async def _record_delivery(self, channel: Channel, error: str) -> None:
         if self._raft.feature_level >= LEVEL_9:
             await self._proposer.propose(delivery_note(channel, error))
 
     @property
-    def _page(self) -> str:
+    def _base_url(self) -> str:
         return self._dashboard_url or self._raft.leader_http or ""
 
-    def _question(self, job: Assignment) -> _Delivery:
+    def _build_question_delivery(self, job: Assignment) -> _Delivery:
         """Build the message for a job that announces a durable function's question."""
         row = questions(self._raft.state).find(_payload(job).question)
         if row is None or row.message != job.job_id:
@@ -248,7 +252,9 @@ class Notifier(Actor):
                 f"the channel {row.to!r} does not exist or cannot be used for questions", True
             )
         try:
-            notification = message_of(row, job.job_id, self._page, self._proposer.sealer.data_keys)
+            notification = message_of(
+                row, job.job_id, self._base_url, self._proposer.sealer.data_keys
+            )
         except KeyMissing as error:
             raise NotSent(str(error)) from None
         return _Delivery(
@@ -257,7 +263,7 @@ class Notifier(Actor):
             "the question was closed before its notification could be sent" if row.end else "",
         )
 
-    def _tenant_of(self, channel: Channel) -> str:
+    def _tenant_prefix(self, channel: Channel) -> str:
         """Return the name prefix of the channel's tenant, or "" if it has no tenant. Messages omit
         the prefix, because tenants never see it."""
         tenant, dot, _ = channel.name.partition(".")
@@ -268,8 +274,8 @@ class Notifier(Actor):
         """Build a job's message from its incident. The text in the payload is not trusted, because
         anybody may submit a job to this queue."""
         tables = self._raft.state.tables
-        if _payload(job).event == EVENT:
-            return self._question(job)
+        if _payload(job).event == QUESTION_EVENT:
+            return self._build_question_delivery(job)
         incident = next((row for row in tables.incidents.rows() if job.job_id in row.job_ids), None)
         if incident is None:
             raise NotSent("this notification does not belong to any alert, so it is not sent", True)
@@ -278,7 +284,7 @@ class Notifier(Actor):
         if channel is None:
             raise NotSent(f"the channel {payload.channel!r} no longer exists", True)
         alert = tables.alerts.by_name.get(incident.alert) or Alert(incident.alert, "", 0)
-        prefix = self._tenant_of(channel)
+        prefix = self._tenant_prefix(channel)
         scope = describe_scope(alert.scope)
         alert = replace(alert, name=alert.name.removeprefix(prefix), scope=scope)
         response = responses(self._raft.state).of(incident.id)
@@ -287,7 +293,7 @@ class Notifier(Actor):
             payload.event,
             alert,
             replace(incident, subject=incident.subject.removeprefix(prefix)),
-            self._page,
+            self._base_url,
             response,
         )
         if payload.event == "escalated" and response.acknowledged_ms:
@@ -341,10 +347,10 @@ def _failure(job: Assignment, error: NotSent | None) -> AttemptError:
             "the notification is deferred, because its channel is busy with other notifications",
             True,
             None,
-            FULL_MS,
+            LANE_FULL_DELAY_MS,
             True,
         )
-    after_ms = None if error.after_s is None else round(error.after_s * 1000)
+    after_ms = None if error.retry_after_s is None else round(error.retry_after_s * 1000)
     return AttemptError(
         job.job_id, job.attempt, "not_sent", str(error), not error.is_final, None, after_ms
     )

@@ -20,11 +20,11 @@ from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloade
 from cluster.clock import Clock
 from cluster.machine.durable.questions import Question, TellQuestion, questions
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.queue_and_task_controls import MESSAGES
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.raft_state import RaftState
 
 CHECK_INTERVAL_S = 1.0
-AT_ONCE = 500  # Questions per check. The rest wait for the next check.
+QUESTIONS_PER_CHECK = 500  # Questions per check. The rest wait for the next check.
 
 
 class QuestionNotifier(Actor):
@@ -53,7 +53,7 @@ class QuestionNotifier(Actor):
     async def _notify_due(self) -> None:
         table = questions(self._raft.state)
         now_ms = max(self._clock.now_ms(), self._raft.state.now_ms)
-        due = islice(table.to_notify.irange(maximum=(now_ms + 1,)), AT_ONCE)
+        due = islice(table.to_notify.irange(maximum=(now_ms + 1,)), QUESTIONS_PER_CHECK)
         if reminders := [
             self._command_for(table.open[question_id], now_ms) for _, question_id in due
         ]:
@@ -66,20 +66,22 @@ class QuestionNotifier(Actor):
         next_ms = now_ms + row.remind_ms if row.remind_ms else 0
         if row.due_ms and next_ms >= row.due_ms:
             next_ms = 0
-        is_held = row.notifications and any(tables.controls.pauses(*MESSAGES))
-        if is_held or tables.jobs.get(row.message) or row.to not in tables.channels.by_name:
+        is_paused = row.notifications and any(tables.controls.pauses(*NOTIFICATION_LANE))
+        if is_paused or tables.jobs.get(row.message) or row.to not in tables.channels.by_name:
             return TellQuestion(row.id, row.notifications, next_ms)
-        payload = msgspec.json.encode({"channel": row.to, "event": EVENT, "question": row.id})
+        payload = msgspec.json.encode(
+            {"channel": row.to, "event": QUESTION_EVENT, "question": row.id}
+        )
         return TellQuestion(row.id, row.notifications, next_ms, JobGroup(MESSAGE, [payload]))
 
 
 # -- question messages -----------------------------------------------------------------------------
 # Builds the notification for a durable function's question: its text, note and answer link.
 
-EVENT = "question"  # The `event` in the payload of a question's notification job.
+QUESTION_EVENT = "question"  # The `event` in the payload of a question's notification job.
 
 
-class AskedMessage(NamedTuple):
+class QuestionMessage(NamedTuple):
     """The notification for a question, with the same interface as `Message`. Opening the link
     changes nothing, because mail scanners open links too."""
 
@@ -120,13 +122,13 @@ class AskedMessage(NamedTuple):
         }
 
 
-def message_of(row: Question, job_id: int, cluster: str, data_keys: DataKeys) -> AskedMessage:
+def message_of(row: Question, job_id: int, cluster: str, data_keys: DataKeys) -> QuestionMessage:
     """Build the notification for a question. Raises KeyMissing if the question is encrypted with a
     key that this node lacks."""
     text, note, secret = row.text, row.note, row.secret
     if data_keys.is_on:
-        text, note, secret = map(data_keys.opened_text, (text, note, secret))
-    return AskedMessage(
+        text, note, secret = map(data_keys.decrypt_text, (text, note, secret))
+    return QuestionMessage(
         f"msg_{row.asked_ms}_{job_id}", text, note, f"{cluster}/answer/{row.id}-{secret}",
         row.id, row.due_ms, row.notifications > 1,
     )  # fmt: skip

@@ -12,9 +12,9 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
 from cluster.machine.alerts.table import Alert
-from cluster.machine.checkins import WRONG, Checkin, checkins
+from cluster.machine.checkins import PROBLEM_CONDITIONS, Checkin, checkins
 from cluster.machine.jobs import lifecycle
-from cluster.machine.queue_and_task_controls import MESSAGES
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow
@@ -23,12 +23,14 @@ from cluster.projections.outcome_counts_for_alerts import Outcomes, Subject
 if TYPE_CHECKING:
     from cluster.actors.alerts.anomaly_baselines import Baseline
 
-QUEUE, NOTIFY = MESSAGES  # The queue and task of notification jobs. See `notification_worker`.
-RATED_MIN = 10  # With fewer finished jobs, the failure rate is reported as 0.
-NOTE_PART, NOTE_MIN_MS = 0.02, 10_000
+QUEUE, NOTIFY = (
+    NOTIFICATION_LANE  # The queue and task of notification jobs. See `notification_worker`.
+)
+RATE_JOBS_MIN = 10  # With fewer finished jobs, the failure rate is reported as 0.
+SUCCESS_INTERVAL_FRACTION, SUCCESS_INTERVAL_MIN_MS = 0.02, 10_000
 RUN_FAILED = "its last run failed"
 NAMED_MAX = 20
-WHY_CHARACTERS_MAX = 300
+ERROR_CHARACTERS_MAX = 300
 REPORT_GRACE_MS = 30_000  # After a failover, check-in clients retry within this time.
 UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
@@ -38,13 +40,13 @@ class Measures:
     computed once. `before_ms` is the time of the previous round."""
 
     def __init__(
-        self, state: State, ready: ReadyQueues, ended: Outcomes, now_ms: int, before_ms: int
+        self, state: State, ready: ReadyQueues, ended: Outcomes, now_ms: int, previous_round_ms: int
     ) -> None:
         self._state = state
         self._ready = ready
-        self._ended = ended
+        self._outcomes = ended
         self._now_ms = now_ms
-        self._before_ms = before_ms
+        self._previous_round_ms = previous_round_ms
         self.led_since_ms = -REPORT_GRACE_MS
         self.baselines: Mapping[Subject, Baseline] | None = None  # None while they are unknown.
 
@@ -56,7 +58,9 @@ class Measures:
             return list(checkins(self._state).by_name)
         if alert.watch in ("waiting", "oldest"):
             return list(self._queues)
-        return [name for name in self._ended.subjects(alert.scope) if name not in (QUEUE, NOTIFY)]
+        return [
+            name for name in self._outcomes.subjects(alert.scope) if name not in (QUEUE, NOTIFY)
+        ]
 
     @cached_property
     def _queues(self) -> dict[str, QueueRow]:
@@ -71,23 +75,25 @@ class Measures:
     def succeeded_ms(self, alert: Alert) -> int:
         """Return the time of the last success that this node knows of, or 0."""
         if alert.scope != "schedule":
-            return self._ended.find((alert.scope, alert.subject)).succeeded_ms
+            return self._outcomes.find((alert.scope, alert.subject)).succeeded_ms
         row = self._state.tables.schedules.get(alert.subject)
         ended = () if row is None else outcomes(row)
-        return max((at_ms for _, how, _, at_ms in ended if how == lifecycle.COMPLETED), default=0)
+        return max(
+            (at_ms for _, status, _, at_ms in ended if status == lifecycle.COMPLETED), default=0
+        )
 
     def _failures(self, alert: Alert, subject: str) -> Reading | None:
         if alert.scope == "schedule":
             return self._failed_runs(subject)
-        record = self._ended.find((alert.scope, subject))
+        record = self._outcomes.find((alert.scope, subject))
         if not (record.row or record.succeeded_ms):
             return None
         # On a busy queue, a success may already have ended the failure streak. So use the longest
         # streak since the last round, unless the alert requires the condition to last.
-        row = record.row if alert.for_ms else record.longest_row(self._before_ms)
-        if not row:
+        streak = record.row if alert.for_ms else record.longest_streak(self._previous_round_ms)
+        if not streak:
             return Reading(0, "the last job succeeded")
-        return Reading(row, f"{_jobs(row)} failed without a success in between")
+        return Reading(streak, f"{_jobs(streak)} failed without a success in between")
 
     def _failed_runs(self, schedule_id: str) -> Reading | None:
         row = self._state.tables.schedules.get(schedule_id)
@@ -96,10 +102,10 @@ class Measures:
         if row.recent is None:
             return None
         failed: list[int] = []  # newest first
-        for job_id, how, _, _ in reversed(list(outcomes(row))):
-            if how == lifecycle.COMPLETED:
+        for job_id, status, _, _ in reversed(list(outcomes(row))):
+            if status == lifecycle.COMPLETED:
                 break
-            if how == lifecycle.FAILED:
+            if status == lifecycle.FAILED:
                 failed.append(job_id)
         if not failed:
             return Reading(0, "the last run succeeded")
@@ -108,46 +114,56 @@ class Measures:
 
     def _describe_failure(self, job_id: int) -> str:
         """Describe a job's failure. The error is left out if the dead letter no longer exists."""
-        letter = self._state.tables.dead.get(job_id)
-        why = " ".join(letter.error_message.split()) if letter else ""
-        return f": {why[:WHY_CHARACTERS_MAX]} (job {job_id})" if why else f" (job {job_id})"
+        dead_letter = self._state.tables.dead.get(job_id)
+        error_text = " ".join(dead_letter.error_message.split()) if dead_letter else ""
+        return (
+            f": {error_text[:ERROR_CHARACTERS_MAX]} (job {job_id})"
+            if error_text
+            else f" (job {job_id})"
+        )
 
     def _failure_rate(self, alert: Alert, subject: str) -> Reading:
-        record = self._ended.find((alert.scope, subject))
-        completed, failed = record.since(self._now_ms - alert.window_ms)
+        record = self._outcomes.find((alert.scope, subject))
+        completed, failed = record.counts_since(self._now_ms - alert.window_ms)
         ended = completed + failed
-        rate = failed / ended if ended >= RATED_MIN else 0.0
-        return Reading(rate, f"{failed} of {ended} jobs failed in {span(alert.window_ms / 1000)}")
+        rate = failed / ended if ended >= RATE_JOBS_MIN else 0.0
+        return Reading(
+            rate, f"{failed} of {ended} jobs failed in {format_duration(alert.window_ms / 1000)}"
+        )
 
     def _slowdown(self, alert: Alert, subject: str) -> Reading | None:
         if self.baselines is None:
             return None
-        usual = self.baselines.get((alert.scope, subject))
-        if usual is None or not usual.knows_run_time:
+        baseline = self.baselines.get((alert.scope, subject))
+        if baseline is None or not baseline.knows_run_time:
             return Reading(0, "too few jobs have completed to know the usual run time")
-        record, from_ms = self._ended.find((alert.scope, subject)), self._now_ms - alert.window_ms
-        (completed, _), busy_ms = record.since(from_ms), record.busy_ms_since(from_ms)
-        window = span(alert.window_ms / 1000)
+        record, from_ms = (
+            self._outcomes.find((alert.scope, subject)),
+            self._now_ms - alert.window_ms,
+        )
+        (completed, _), busy_ms = record.counts_since(from_ms), record.busy_ms_since(from_ms)
+        window = format_duration(alert.window_ms / 1000)
         if not completed:
             return Reading(0, f"no job has completed in the last {window}")
         return Reading(
-            usual.slowdown(completed, busy_ms),
+            baseline.slowdown(completed, busy_ms),
             f"{_jobs(completed)} in the last {window} ran for {_run_time(busy_ms / completed)} on "
-            f"average; the usual run time is {_run_time(usual.mean_ms)}",
+            f"average; the usual run time is {_run_time(baseline.mean_ms)}",
         )
 
     def _failure_spike(self, alert: Alert, subject: str) -> Reading | None:
         if self.baselines is None:
             return None
-        usual = self.baselines.get((alert.scope, subject))
-        if usual is None or not usual.knows_failure_rate:
+        baseline = self.baselines.get((alert.scope, subject))
+        if baseline is None or not baseline.knows_failure_rate:
             return Reading(0, "too few jobs have finished to know the usual failure rate")
-        record = self._ended.find((alert.scope, subject))
-        completed, failed = record.since(self._now_ms - alert.window_ms)
+        record = self._outcomes.find((alert.scope, subject))
+        completed, failed = record.counts_since(self._now_ms - alert.window_ms)
         return Reading(
-            usual.failure_spike(completed, failed),
-            f"{failed} of {completed + failed} jobs failed in {span(alert.window_ms / 1000)}; "
-            f"usually {usual.failure_rate * 100:.1f} % fail",
+            baseline.failure_spike(completed, failed),
+            f"{failed} of {completed + failed} jobs failed in "
+            f"{format_duration(alert.window_ms / 1000)}; "
+            f"usually {baseline.failure_rate * 100:.1f} % fail",
         )
 
     def _workers_lost(self, alert: Alert, subject: str) -> Reading:
@@ -163,18 +179,18 @@ class Measures:
                 return (subject in queues or "*" in queues) and tasks != (NOTIFY,)
             return subject in tasks if alert.scope else tasks != (NOTIFY,)
 
-        from_ms, window = self._now_ms - alert.window_ms, span(alert.window_ms / 1000)
-        gone = [
+        from_ms, window = self._now_ms - alert.window_ms, format_duration(alert.window_ms / 1000)
+        departures = [
             (left_ms, each)
-            for left_ms, each in self._ended.departures
+            for left_ms, each in self._outcomes.departures
             if left_ms > from_ms and is_watched(each.spec.queues, each.spec.tasks)
         ]
-        lost_ms = sorted(left_ms for left_ms, each in gone if each.is_lost)
+        lost_ms = sorted(left_ms for left_ms, each in departures if each.is_lost)
         if not lost_ms:
             return Reading(0, f"no worker was lost in the last {window}")
-        left_ms = sorted(at_ms for at_ms, _ in gone)
-        lost_joined_ms = sorted(each.registered_ms for _, each in gone if each.is_lost)
-        joined_ms = [each.registered_ms for _, each in gone]
+        left_ms = sorted(at_ms for at_ms, _ in departures)
+        lost_joined_ms = sorted(each.registered_ms for _, each in departures if each.is_lost)
+        joined_ms = [each.registered_ms for _, each in departures]
         for offer, times_ms in self._registered_ms.items():
             joined_ms += times_ms if is_watched(*offer) else ()
         joined_ms.sort()
@@ -214,27 +230,29 @@ class Measures:
         others = (at_ms for name, at_ms in self.due_ms.items() if name != QUEUE)
         due_ms = self.due_ms.get(subject) if subject else min(others, default=None)
         seconds = 0.0 if due_ms is None else max(self._now_ms - due_ms, 0) / 1000
-        return Reading(seconds, f"the oldest job that is due has waited for {span(seconds)}")
+        return Reading(
+            seconds, f"the oldest job that is due has waited for {format_duration(seconds)}"
+        )
 
     def _workers(self, alert: Alert, subject: str) -> Reading:
-        force = self._state.tables.workers.force
+        pools = self._state.tables.workers.totals
         queue = subject if alert.scope == "queue" else ""
-        count = force.takers(queue, subject if alert.scope == "task" else "")
+        count = pools.serving_count(queue, subject if alert.scope == "task" else "")
         if not alert.scope:
-            count -= force.takers("", NOTIFY)
-        are_there = "1 worker is connected" if count == 1 else f"{count} workers are connected"
-        return Reading(count, f"{are_there}, but at least {alert.limit:g} should be")
+            count -= pools.serving_count("", NOTIFY)
+        connected_text = "1 worker is connected" if count == 1 else f"{count} workers are connected"
+        return Reading(count, f"{connected_text}, but at least {alert.limit:g} should be")
 
     def _utilisation(self, alert: Alert, subject: str) -> Reading:
-        slots = views.slots(self._state) - self._own_slots
+        slots = views.slots(self._state) - self._notifier_slots
         running = sum(queue.running for queue in self._queues.values())
-        part = running / slots if slots else 0.0
-        return Reading(part, f"{running} of {slots} slots are taken")
+        utilisation = running / slots if slots else 0.0
+        return Reading(utilisation, f"{running} of {slots} slots are taken")
 
     @cached_property
-    def _own_slots(self) -> int:
+    def _notifier_slots(self) -> int:
         """The slots of the leader's temporary notification worker."""
-        if not self._state.tables.workers.force.takers("", NOTIFY):
+        if not self._state.tables.workers.totals.serving_count("", NOTIFY):
             return 0
         rows = self._state.tables.workers.values()
         return sum(row.spec.slots for row in rows if row.spec.tasks == (NOTIFY,))
@@ -243,7 +261,7 @@ class Measures:
         """Count the workflows with a failed undo whose dead letter was not yet retried or
         deleted."""
         tables = self._state.tables
-        flows = map(tables.workflows.by_id.__getitem__, tables.workflows.half_undone)
+        flows = map(tables.workflows.by_id.__getitem__, tables.workflows.with_failed_undo)
         rows = [
             flow
             for flow in flows
@@ -264,18 +282,20 @@ class Measures:
             row = table.find(subject)
             if row is None:
                 return Reading(0, "the check-in no longer exists")
-            is_wrong = row.condition(self._now_ms) in WRONG
+            is_unhealthy = row.condition(self._now_ms) in PROBLEM_CONDITIONS
             return (
                 None
                 if self._may_retry_soon(row)
-                else Reading(is_wrong, describe_checkin(row, self._now_ms))
+                else Reading(is_unhealthy, describe_checkin(row, self._now_ms))
             )
         if any(map(self._may_retry_soon, table.rows())):
             return None
-        wrong = [row.name for row in table.rows() if row.condition(self._now_ms) in WRONG]
-        text = "1 check-in is" if len(wrong) == 1 else f"{len(wrong)} check-ins are"
-        names = f": {', '.join(wrong[:NAMED_MAX])}" if wrong else ""
-        return Reading(len(wrong), f"{text} late, failed or running for too long{names}")
+        unhealthy = [
+            row.name for row in table.rows() if row.condition(self._now_ms) in PROBLEM_CONDITIONS
+        ]
+        text = "1 check-in is" if len(unhealthy) == 1 else f"{len(unhealthy)} check-ins are"
+        names = f": {', '.join(unhealthy[:NAMED_MAX])}" if unhealthy else ""
+        return Reading(len(unhealthy), f"{text} late, failed or running for too long{names}")
 
     def _may_retry_soon(self, row: Checkin) -> bool:
         """Return whether the check-in may be late only because there was no leader. In that case
@@ -288,29 +308,32 @@ class Measures:
         last_ms = self.succeeded_ms(alert)
         # The replicated time is coarse, so the success may have been slightly later.
         if last_ms < alert.succeeded_ms:
-            last_ms = alert.succeeded_ms + note_step_ms(alert)
+            last_ms = alert.succeeded_ms + success_record_interval_ms(alert)
         last_ms = last_ms or alert.changed_ms
         seconds = max(self._now_ms - last_ms, 0) / 1000
-        return Reading(seconds, f"no job has succeeded for {span(seconds)}")
+        return Reading(seconds, f"no job has succeeded for {format_duration(seconds)}")
 
 
-def note_step_ms(alert: Alert) -> int:
+def success_record_interval_ms(alert: Alert) -> int:
     """Return the minimum interval between two log records of an alert's last successful job. The
     recorded time may lag behind the real last success by this much.
     """
-    return max(round(alert.limit * 1000 * NOTE_PART), NOTE_MIN_MS)
+    return max(round(alert.limit * 1000 * SUCCESS_INTERVAL_FRACTION), SUCCESS_INTERVAL_MIN_MS)
 
 
 def describe_checkin(row: Checkin, now_ms: int) -> str:
     """Describe the condition of a check-in in one sentence."""
     condition = row.condition(now_ms)
     if condition == "overrunning":
-        return f"it has run for {span((now_ms - row.began_ms) / 1000)} and has not ended"
+        return f"it has run for {format_duration((now_ms - row.began_ms) / 1000)} and has not ended"
     if condition == "late" and row.began_ms:
-        return f"it began {span((now_ms - row.began_ms) / 1000)} ago and has not reported its end"
+        return (
+            f"it began {format_duration((now_ms - row.began_ms) / 1000)} ago and has not "
+            "reported its end"
+        )
     if condition == "late":
-        last = f"its last check-in was {span((now_ms - row.heard_ms) / 1000)} ago"
-        expected = span((now_ms - row.due_ms) / 1000)
+        last = f"its last check-in was {format_duration((now_ms - row.heard_ms) / 1000)} ago"
+        expected = format_duration((now_ms - row.due_ms) / 1000)
         return (
             f"it was expected {expected} ago, and "
             f"{last if row.heard_ms else 'it has never checked in'}"
@@ -327,10 +350,10 @@ def _jobs(count: int) -> str:
 
 
 def _run_time(duration_ms: float) -> str:
-    return f"{duration_ms:.0f} ms" if duration_ms < 10_000 else span(duration_ms / 1000)
+    return f"{duration_ms:.0f} ms" if duration_ms < 10_000 else format_duration(duration_ms / 1000)
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration for people, rounded to one unit."""
     for unit, name in UNITS:
         if seconds >= 2 * unit:

@@ -75,14 +75,14 @@ class Delivery:
         """Send jobs that started together without creating rows (the fast path of `deliver`).
         Return False, and send nothing, if the fast path does not apply."""
         jobs, count = self._raft.state.tables.jobs, sum(map(len, ranges))
-        found = jobs.started_together(ranges, session.worker_id)
+        started = jobs.started_together(ranges, session.worker_id)
         is_current = self._registry.sessions.get(session.worker_id) is session
-        if found is None or count < reserved or self._proposer.sealer.data_keys.is_on:
+        if started is None or count < reserved or self._proposer.sealer.data_keys.is_on:
             return False
         if session.sink is None or not is_current:
             return False
         self.sent_total += count
-        session.sink.send_jobs(AssignedTogether(found))
+        session.sink.send_jobs(AssignedTogether(started))
         return True
 
     def _sendable_jobs(self, session: Session, jobs: Sequence[Job]) -> tuple[Sequence[Job], bool]:
@@ -105,7 +105,7 @@ class Delivery:
     ) -> Sequence[Job]:
         """Return the jobs whose payloads this node can decrypt. The others are postponed until the
         leader has their tenant's key."""
-        undecryptable = [job for job in jobs if data_keys.lacks(job.spec_row.spec.queue)]
+        undecryptable = [job for job in jobs if data_keys.lacks_key(job.spec_row.spec.queue)]
         if undecryptable:
             self._spawn(self._postpone(session.worker_id, undecryptable))
         return [job for job in jobs if job not in undecryptable] if undecryptable else jobs
@@ -113,7 +113,7 @@ class Delivery:
     def _still_assigned(self, session: Session, jobs: Sequence[Job]) -> Sequence[Job]:
         """Return those of the jobs that the state shows as running on this worker."""
         table, worker_id = self._raft.state.tables.jobs, session.worker_id
-        if len(jobs) > 1 and table.all_run_at(worker_id, jobs):  # The common case.
+        if len(jobs) > 1 and table.all_running_on(worker_id, jobs):  # The common case.
             return jobs
         return [
             job
@@ -125,8 +125,8 @@ class Delivery:
         """Return assigned jobs that were cancelled or edited after the dispatcher took them. An
         edited job may now need a different worker."""
         state, worker_id = self._raft.state, session.worker_id
-        row = state.tables.jobs.row
-        rows = [row(job.id) for job in rows_of(jobs, state) if job.state == lifecycle.SKIPPED]
+        find_row = state.tables.jobs.row
+        rows = [find_row(job.id) for job in rows_of(jobs, state) if job.state == lifecycle.SKIPPED]
         now = [now for now in rows if now and now.state == RUNNING and now.worker_id == worker_id]
         return now + cancelled_since(state, ids_of(jobs))
 

@@ -51,14 +51,14 @@ class Assigned:
     def columns(self) -> tuple[list[HomogeneousJobs], list[Assignment]]:
         """Return columns for the groups of jobs with the same spec, and rows for all other jobs."""
         jobs: Sequence[Job] = self._jobs
-        rest: list[Job] = []
+        special: list[Job] = []
         if len(jobs) < HOMOGENEOUS_MIN:
             return [], self.rows()
-        if self._may_be_special():
-            rest = [job for job in jobs if self._is_special(job)]
-            jobs = [job for job in jobs if not self._is_special(job)]
+        if self._may_need_own_rows():
+            special = [job for job in jobs if self._needs_own_row(job)]
+            jobs = [job for job in jobs if not self._needs_own_row(job)]
         homogeneous, ungrouped = _by_spec(jobs)
-        rows = [self._row(job) for job in rest + ungrouped]
+        rows = [self._row(job) for job in special + ungrouped]
         columns = [_columns(spec_row, jobs) for spec_row, jobs in homogeneous]
         if self._data_keys is not None:
             columns = [
@@ -67,7 +67,7 @@ class Assigned:
             ]
         return columns, rows
 
-    def _may_be_special(self) -> bool:
+    def _may_need_own_rows(self) -> bool:
         """Return whether any job may have data, such as a checkpoint or saved steps, that prevents
         sending it in columns. This is one check for the whole batch.
         """
@@ -81,7 +81,7 @@ class Assigned:
         ids = {job.id for job in self._jobs} if saved else set[int]()
         return any(not each.keys().isdisjoint(ids) for each in saved)
 
-    def _is_special(self, job: Job) -> bool:
+    def _needs_own_row(self, job: Job) -> bool:
         return _has_own_times(job) or bool(self._checkpoint(job)) or self._has_steps(job)
 
     def _has_steps(self, job: Job) -> bool:

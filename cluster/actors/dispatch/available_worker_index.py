@@ -19,7 +19,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from cluster.actors.dispatch.queues.lane_heaps import (
-    HELD_BY_NOBODY,
+    NO_HELD_PRIORITY,
     AnyLane,
     LaneHeaps,
     is_empty,
@@ -43,77 +43,79 @@ if TYPE_CHECKING:
 # groups. A group orders its pools by the credit of their best worker.
 
 MANY_POOLS = 32  # Up to this many pools are scanned directly.
-LANES_KNOWN_MAX = 10_000  # Bounds the cache, because users choose queue and task names.
+CACHED_LANES_MAX = 10_000  # Bounds the cache, because users choose queue and task names.
 STALE_MIN = 100
 ANY = "*"
 
 LaneKey = tuple[str, str]
 # A heap entry. It starts with an upper bound of the pool's best credit, negated.
-Place = tuple[int, int, "Pool"]
+PoolHeapEntry = tuple[int, int, "Pool"]
 
 
-class Group:
+class PoolGroup:
     """An index of the worker pools that share a queue and offer the same tasks, ordered by credit.
-    `free` counts their workers with credit.
+    `free_workers` counts their workers with credit.
     """
 
-    def __init__(self, tasks: frozenset[str], is_last: bool, is_preemptible: bool) -> None:
+    def __init__(self, tasks: frozenset[str], is_deprioritised: bool, is_preemptible: bool) -> None:
         self.tasks = tasks
-        self.is_last = is_last
+        self.is_last = is_deprioritised
         self.is_preemptible = is_preemptible
         self.pools: dict[Pool, None] = {}
         self.free = self.members = 0
-        self._places: list[Place] = []  # a heap
-        self._known: dict[Pool, Place] = {}  # Each pool's current heap entry. Others are stale.
-        self._numbers = count()  # Breaks ties, because pools are not comparable.
+        self._heap: list[PoolHeapEntry] = []  # a heap
+        self._entry_by_pool: dict[
+            Pool, PoolHeapEntry
+        ] = {}  # Each pool's current heap entry. Others are stale.
+        self._tie_breakers = count()  # Breaks ties, because pools are not comparable.
 
     def add(self, pool: Pool) -> None:
         self.pools[pool] = None
         self.free += pool.size
         self.members += pool.members
-        if (first := pool.first()) is not None:
+        if (first := pool.best_worker()) is not None:
             self.raise_credit(pool, first.credit)
 
     def remove(self, pool: Pool) -> None:
         del self.pools[pool]
         self.free -= pool.size
         self.members -= pool.members
-        self._known.pop(pool, None)
+        self._entry_by_pool.pop(pool, None)
 
     def raise_credit(self, pool: Pool, credit: int) -> None:
         """Record that a worker of this pool now has `credit`."""
-        known = self._known.get(pool)
-        if known is not None and -known[0] >= credit:
+        current_entry = self._entry_by_pool.get(pool)
+        if current_entry is not None and -current_entry[0] >= credit:
             return
-        place = self._known[pool] = -credit, next(self._numbers), pool
-        heappush(self._places, place)
-        if len(self._places) > 2 * len(self._known) + STALE_MIN:
-            self._places = [*self._known.values()]
-            heapify(self._places)
+        entry = self._entry_by_pool[pool] = -credit, next(self._tie_breakers), pool
+        heappush(self._heap, entry)
+        if len(self._heap) > 2 * len(self._entry_by_pool) + STALE_MIN:
+            self._heap = [*self._entry_by_pool.values()]
+            heapify(self._heap)
 
-    def worker_with_most_credit(self, wanted: int) -> list[Place]:
+    def best_pool_entries(self, wanted: int) -> list[PoolHeapEntry]:
         """Return the heap entries of up to `wanted` pools, those whose best worker has the most
         credit.
         """
-        places, known = self._places, self._known
-        found: list[Place] = []
-        while places and len(found) < wanted:
-            place = places[0]
-            pool = place[2]
-            if known.get(pool) is not place:
-                heappop(places)
+        entries, entry_by_pool = self._heap, self._entry_by_pool
+        found: list[PoolHeapEntry] = []
+        while entries and len(found) < wanted:
+            entry = entries[0]
+            pool = entry[2]
+            if entry_by_pool.get(pool) is not entry:
+                heappop(entries)
                 continue
-            first = pool.first()
+            first = pool.best_worker()
             if first is None:
-                del known[pool]
-                heappop(places)
-            elif first.credit < -place[0]:
-                known[pool] = now = -first.credit, next(self._numbers), pool
-                heapreplace(places, now)
+                del entry_by_pool[pool]
+                heappop(entries)
+            elif first.credit < -entry[0]:
+                entry_by_pool[pool] = updated_entry = -first.credit, next(self._tie_breakers), pool
+                heapreplace(entries, updated_entry)
             else:
-                found.append(heappop(places))
-        for place in found:
-            heappush(places, place)
+                found.append(heappop(entries))
+        for entry in found:
+            heappush(entries, entry)
         return found
 
 
@@ -122,78 +124,80 @@ class PoolIndex:
 
     def __init__(self, pools: Iterable[Pool]) -> None:
         # By queue, then by (tasks, is_last, is_preemptible).
-        self._groups: dict[str, dict[tuple[frozenset[str], bool, bool], Group]] = {}
-        self._serving: dict[LaneKey, list[Group]] = {}
+        self._groups: dict[str, dict[tuple[frozenset[str], bool, bool], PoolGroup]] = {}
+        self._serving: dict[LaneKey, list[PoolGroup]] = {}
         # Invariant: if a worker could take a job, the job's lane is in `news` or the worker's pool
-        # is in `_freed`.
+        # is in `_freed_pools`.
         self.news: dict[AnyLane, None] = {}
-        self._freed: dict[Pool, None] = {}
-        self._anywhere: dict[Pool, None] = {}  # Pools that offer `*` are always checked.
+        self._freed_pools: dict[Pool, None] = {}
+        self._wildcard_pools: dict[Pool, None] = {}  # Pools that offer `*` are always checked.
         self._version = -1  # The version of the ready queues.
         for pool in pools:
             self.add(pool)
 
     def add(self, pool: Pool) -> None:
-        kind = pool.names, pool.is_last, pool.is_preemptible
+        group_key = pool.task_names, pool.is_last, pool.is_preemptible
         for queue in (ANY,) if pool.any_queue else dict.fromkeys(pool.queues):
             groups = self._groups.setdefault(queue, {})
-            if kind not in groups:
-                groups[kind] = Group(*kind)
-                self._forget(queue, pool.names)
-            groups[kind].add(pool)
-            pool.groups.append(groups[kind])
-        pool.many = self
+            if group_key not in groups:
+                groups[group_key] = PoolGroup(*group_key)
+                self._invalidate_lanes(queue, pool.task_names)
+            groups[group_key].add(pool)
+            pool.groups.append(groups[group_key])
+        pool.pool_index = self
         if pool.any_queue:
-            self._anywhere[pool] = None
+            self._wildcard_pools[pool] = None
         pool.discard_cached_lanes()
-        self._freed[pool] = None
+        self._freed_pools[pool] = None
 
     def remove(self, pool: Pool) -> None:
-        kind = pool.names, pool.is_last, pool.is_preemptible
+        group_key = pool.task_names, pool.is_last, pool.is_preemptible
         for queue in (ANY,) if pool.any_queue else dict.fromkeys(pool.queues):
             groups = self._groups[queue]
-            groups[kind].remove(pool)
-            if not groups[kind].pools:
-                del groups[kind]
-                self._forget(queue, pool.names)
+            groups[group_key].remove(pool)
+            if not groups[group_key].pools:
+                del groups[group_key]
+                self._invalidate_lanes(queue, pool.task_names)
             if not groups:
                 del self._groups[queue]
         pool.groups.clear()
-        pool.many = None
-        self._freed.pop(pool, None)
-        self._anywhere.pop(pool, None)
+        pool.pool_index = None
+        self._freed_pools.pop(pool, None)
+        self._wildcard_pools.pop(pool, None)
 
-    def _forget(self, queue: str, names: frozenset[str]) -> None:
+    def _invalidate_lanes(self, queue: str, names: frozenset[str]) -> None:
         """Invalidate the cached groups for these lanes."""
         if queue == ANY:
             self._serving.clear()
         for name in names:
             self._serving.pop((queue, name), None)
 
-    def freed(self, pool: Pool, credit: int) -> None:
+    def on_worker_available(self, pool: Pool, credit: int) -> None:
         """Record that a worker with `credit` was added to the pool's available workers."""
         for group in pool.groups:
             group.free += 1
             group.raise_credit(pool, credit)
-        self._freed[pool] = None
+        self._freed_pools[pool] = None
 
-    def filled(self, pool: Pool) -> None:
+    def on_worker_unavailable(self, pool: Pool) -> None:
         """Record that a worker was removed from the pool's available workers."""
         for group in pool.groups:
             group.free -= 1
 
-    def serving(self, lane: LaneKey) -> list[Group]:
+    def serving(self, lane: LaneKey) -> list[PoolGroup]:
         """Return the groups of worker pools that offer this lane's queue and task. No pool is in
         more than one of them.
         """
         found = self._serving.get(lane)
         if found is None:
-            if len(self._serving) >= LANES_KNOWN_MAX:
+            if len(self._serving) >= CACHED_LANES_MAX:
                 self._serving.clear()
-            every = chain.from_iterable(
+            queue_groups = chain.from_iterable(
                 self._groups.get(q, {}).values() for q in {lane[0]: 0, ANY: 0}
             )
-            found = self._serving[lane] = [group for group in every if lane[1] in group.tasks]
+            found = self._serving[lane] = [
+                group for group in queue_groups if lane[1] in group.tasks
+            ]
         return found
 
     # -- what a round looks at -------------------------------------------------------------------
@@ -205,53 +209,57 @@ class PoolIndex:
         it is empty only if there is no such pool."""
         if self._version != ready.version:
             self._version = ready.version
-            ready.follow(self)
+            ready.subscribe(self)
         ready.publish_changes()
-        found: dict[Pool, None] = {}
+        candidates: dict[Pool, None] = {}
         for lane in [*self.news]:
             groups = [group for group in self.serving(lane.key) if group.free]
             if not groups or is_empty(lane) or not ready.may_start(*lane.key):
                 # It is found again when a worker gets credit or the lane gets a job.
                 del self.news[lane]
-            elif len(found) < pools_max and _may_start(ready, lane):
+            elif len(candidates) < pools_max and _may_start(ready, lane):
                 groups = [group for group in groups if group.is_last is is_last]
-                wanted = min(ready.waits(lane), pools_max - len(found))
-                found |= dict.fromkeys(most_free(groups, wanted))
-        for pool in () if found else [*self._freed]:
-            if len(found) >= pools_max:
+                wanted = min(ready.startable_count(lane), pools_max - len(candidates))
+                candidates |= dict.fromkeys(pools_with_most_credit(groups, wanted))
+        for pool in () if candidates else [*self._freed_pools]:
+            if len(candidates) >= pools_max:
                 break
             if not pool.size or pool.any_queue:
-                del self._freed[pool]
+                del self._freed_pools[pool]
             elif pool.is_last is is_last:
-                lanes = ready.with_jobs(pool.queues, pool.names)
+                lanes = ready.lanes_with_jobs(pool.queues, pool.task_names)
                 if any(_may_start(ready, lane) for lane in lanes):
-                    found[pool] = None
+                    candidates[pool] = None
                 else:
                     # Watch these lanes until their jobs can start.
                     self.news |= dict.fromkeys(lanes)
-                    del self._freed[pool]
-        anywhere = [pool for pool in self._anywhere if pool.size and pool.is_last is is_last]
-        return [(pool, pool.served(ready)) for pool in found | dict.fromkeys(anywhere)]
+                    del self._freed_pools[pool]
+        wildcard_pools = [
+            pool for pool in self._wildcard_pools if pool.size and pool.is_last is is_last
+        ]
+        return [
+            (pool, pool.served_lanes(ready)) for pool in candidates | dict.fromkeys(wildcard_pools)
+        ]
 
 
 def _may_start(ready: ReadyQueues, lane: AnyLane) -> bool:
     """Return whether the lane's first job could start on a free worker."""
-    head, held_from = lane.head(), ready.held_from_priority or HELD_BY_NOBODY
-    return head is not None and head[0] < held_from and ready.waits(lane) > 0
+    head, held_from = lane.head(), ready.held_from_priority or NO_HELD_PRIORITY
+    return head is not None and head[0] < held_from and ready.startable_count(lane) > 0
 
 
-def most_free(groups: Sequence[Group], wanted: int) -> list[Pool]:
+def pools_with_most_credit(groups: Sequence[PoolGroup], wanted: int) -> list[Pool]:
     """Return up to `wanted` pools that together hold the `wanted` workers with the most credit."""
     if len(groups) == 1:
-        return [pool for _, _, pool in groups[0].worker_with_most_credit(wanted)]
-    places = chain.from_iterable(group.worker_with_most_credit(wanted) for group in groups)
-    return [pool for _, _, pool in nsmallest(wanted, places, key=lambda place: place[0])]
+        return [pool for _, _, pool in groups[0].best_pool_entries(wanted)]
+    entries = chain.from_iterable(group.best_pool_entries(wanted) for group in groups)
+    return [pool for _, _, pool in nsmallest(wanted, entries, key=lambda entry: entry[0])]
 
 
 # -- available worker index ------------------------------------------------------------------------
 
 Offer = tuple[tuple[str, ...], tuple[str, ...], bool, bool]
-Kind = TypeVar("Kind", "Pool", Group)
+Kind = TypeVar("Kind", "Pool", PoolGroup)
 
 
 class Pool:
@@ -263,13 +271,13 @@ class Pool:
         capacity: Capacity,
         queues: tuple[str, ...],
         tasks: tuple[str, ...],
-        is_last: bool,
+        is_deprioritised: bool,
         is_preemptible: bool,
     ) -> None:
         self.capacity = capacity
         self.queues = queues
         self.tasks = tasks
-        self.is_last = is_last
+        self.is_last = is_deprioritised
         self.is_preemptible = is_preemptible
         self.members = 0
         self.size = 0
@@ -277,74 +285,74 @@ class Pool:
         # OrderedDict, because a plain dict is slow to find its first entry after many deletions.
         self._by_credit: dict[int, OrderedDict[Session, None]] = {}
         self._credits: list[int] = []  # a heap of the keys, negated
-        self.names, self.any_queue = frozenset(tasks), "*" in queues
-        self.many: PoolIndex | None = None  # The index that lists this pool, in `groups`.
-        self.groups: list[Group] = []
-        self._served: LaneHeaps | None = None
+        self.task_names, self.any_queue = frozenset(tasks), "*" in queues
+        self.pool_index: PoolIndex | None = None  # The index that lists this pool, in `groups`.
+        self.groups: list[PoolGroup] = []
+        self._served_lanes: LaneHeaps | None = None
         self._served_version = -1
 
     def put(self, session: Session, credit: int) -> None:
         if credit <= 0:
             return
-        equals = self._by_credit.get(credit)
-        if equals is None:
-            equals = self._by_credit[credit] = OrderedDict()
+        same_credit = self._by_credit.get(credit)
+        if same_credit is None:
+            same_credit = self._by_credit[credit] = OrderedDict()
             heappush(self._credits, -credit)
-        equals[session] = None
+        same_credit[session] = None
         self.size += 1
-        if self.many is not None:
-            self.many.freed(self, credit)
+        if self.pool_index is not None:
+            self.pool_index.on_worker_available(self, credit)
 
     def drop(self, session: Session, credit: int) -> None:
         if credit > 0:
             del self._by_credit[credit][session]
             self.size -= 1
-            if self.many is not None:
-                self.many.filled(self)
+            if self.pool_index is not None:
+                self.pool_index.on_worker_unavailable(self)
 
-    def join(self, more: int) -> None:
-        """Update the pool's worker count when a worker joins (`more` is 1) or leaves (-1)."""
-        self.members += more
+    def join(self, delta: int) -> None:
+        """Update the pool's worker count when a worker joins (`delta` is 1) or leaves (-1)."""
+        self.members += delta
         for group in self.groups:
-            group.members += more
+            group.members += delta
 
-    def first(self) -> Session | None:
+    def best_worker(self) -> Session | None:
         """Return the worker with the most credit, or None if no worker has any."""
         while self._credits:
             credit = -self._credits[0]
-            equals = self._by_credit[credit]
-            if equals:
-                return next(iter(equals))
+            same_credit = self._by_credit[credit]
+            if same_credit:
+                return next(iter(same_credit))
             heappop(self._credits)
             del self._by_credit[credit]
         return None
 
-    def free(self) -> Iterator[Session]:
+    def free_workers(self) -> Iterator[Session]:
         """Yield the workers with credit, highest credit first."""
         for credit in sorted(self._by_credit, reverse=True):
             yield from self._by_credit[credit]
 
     def serves(self, queue: str, name: str) -> bool:
-        return name in self.names and (self.any_queue or queue in self.queues)
+        return name in self.task_names and (self.any_queue or queue in self.queues)
 
-    def served(self, ready: ReadyQueues) -> LaneHeaps:
+    def served_lanes(self, ready: ReadyQueues) -> LaneHeaps:
         """Return the lanes that this pool's workers serve."""
-        if self._served is None or self._served_version != ready.version:
-            is_patient = self.is_preemptible and self.capacity.is_mixed
-            overtake_window_ms = self.capacity.overtake_window_ms if is_patient else None
-            if self.many is not None and not self.any_queue:
+        if self._served_lanes is None or self._served_version != ready.version:
+            allows_overtaking = self.is_preemptible and self.capacity.is_mixed
+            overtake_window_ms = self.capacity.overtake_window_ms if allows_overtaking else None
+            if self.pool_index is not None and not self.any_queue:
                 # Do not cache these, because every cached instance is notified of every change.
-                lanes = ready.with_jobs(self.queues, self.names)
+                lanes = ready.lanes_with_jobs(self.queues, self.task_names)
                 return LaneHeaps(ready, lanes, overtake_window_ms=overtake_window_ms)
-            self._served = ready.serve(self.queues, self.tasks, overtake_window_ms)
+            self._served_lanes = ready.serve(self.queues, self.tasks, overtake_window_ms)
             self._served_version = ready.version
-        return self._served
+        return self._served_lanes
 
     def discard_cached_lanes(self) -> None:
-        """Discard the cached result of `served`, because a change in the worker pools affects how
-        it is built.
+        """Discard the cached result of `served_lanes`, because a change in the worker pools affects
+        how it is built.
         """
-        self._served = None
+        self._served_lanes = None
 
 
 class Capacity:
@@ -353,9 +361,9 @@ class Capacity:
     def __init__(self, state: Callable[[], State] | None = None) -> None:
         self._pools: dict[Offer, Pool] = {}
         self._serving: dict[tuple[str, str], list[Pool]] = {}
-        self.many: PoolIndex | None = None  # Created once there are many pools.
-        self._last = self._preemptible = 0  # Numbers of pools.
-        self.has_last = False  # Whether any pool is deprioritised.
+        self.pool_index: PoolIndex | None = None  # Created once there are many pools.
+        self._deprioritised_pools = self._preemptible_pools = 0  # Numbers of pools.
+        self.has_deprioritised = False  # Whether any pool is deprioritised.
         self.is_mixed = False  # whether some workers are preemptible and others are not
         self.preemption_costs = PreemptionCosts(state)
         # Workers whose credit or offer has grown since this was set to {}. None disables tracking.
@@ -375,7 +383,7 @@ class Capacity:
             return
         pool.join(1)
         self.dismiss(session)
-        session.enter(pool)
+        session.set_pool(pool)
         if pool.ring is not None:
             pool.ring.add(session.worker_id)
 
@@ -384,7 +392,7 @@ class Capacity:
         pool = session.pool
         if pool is None:
             return
-        session.enter(None)
+        session.set_pool(None)
         pool.join(-1)
         if pool.ring is not None:
             pool.ring.remove(session.worker_id)
@@ -393,42 +401,42 @@ class Capacity:
             del self._pools[offer]
             self._on_pool_changed(pool, -1)
 
-    def _on_pool_changed(self, changed: Pool, more: int) -> None:
-        """Update the indexes after a pool was added (`more` is 1) or removed (-1)."""
+    def _on_pool_changed(self, changed: Pool, delta: int) -> None:
+        """Update the indexes after a pool was added (`delta` is 1) or removed (-1)."""
         self._serving.clear()
-        if self.many is None and len(self._pools) > MANY_POOLS:
-            self.many = PoolIndex(self._pools.values())
-        elif self.many is not None:
-            (self.many.add if more > 0 else self.many.remove)(changed)
-        self._last += more * changed.is_last
-        self._preemptible += more * changed.is_preemptible
-        self.has_last = self._last > 0
-        is_mixed = 0 < self._preemptible < len(self._pools)
+        if self.pool_index is None and len(self._pools) > MANY_POOLS:
+            self.pool_index = PoolIndex(self._pools.values())
+        elif self.pool_index is not None:
+            (self.pool_index.add if delta > 0 else self.pool_index.remove)(changed)
+        self._deprioritised_pools += delta * changed.is_last
+        self._preemptible_pools += delta * changed.is_preemptible
+        self.has_deprioritised = self._deprioritised_pools > 0
+        is_mixed = 0 < self._preemptible_pools < len(self._pools)
         if is_mixed is not self.is_mixed:
             self.is_mixed = is_mixed
             for pool in self._pools.values():
                 pool.discard_cached_lanes()
 
     def clear(self) -> None:
-        self._pools, self._serving, self.has_last, self.is_mixed = {}, {}, False, False
-        self.many, self._last, self._preemptible = None, 0, 0
+        self._pools, self._serving, self.has_deprioritised, self.is_mixed = {}, {}, False, False
+        self.pool_index, self._deprioritised_pools, self._preemptible_pools = None, 0, 0
 
     def pools(self, *, is_last: bool = False) -> Iterator[Pool]:
         """Yield the pools that have a worker with credit."""
         return (pool for pool in self._pools.values() if pool.size and pool.is_last is is_last)
 
-    def serving(self, queue: str, name: str) -> tuple[int, int]:
+    def worker_counts(self, queue: str, name: str) -> tuple[int, int]:
         """Return how many eligible workers serve this queue and task, and how many of them have
         credit."""
-        if self.many is not None:
-            groups = self.many.serving((queue, name))
+        if self.pool_index is not None:
+            groups = self.pool_index.serving((queue, name))
             return sum(group.members for group in groups), sum(group.free for group in groups)
         pools = self._pools_serving((queue, name))
         return sum(pool.members for pool in pools), sum(pool.size for pool in pools)
 
     def free_for(self, queue: str, name: str) -> Iterator[Session]:
         """Yield the workers with credit that serve this queue and task."""
-        return (each for pool in self._pools_serving((queue, name)) for each in pool.free())
+        return (each for pool in self._pools_serving((queue, name)) for each in pool.free_workers())
 
     def nearest_workers(
         self, lane: tuple[str, str], value: str, sessions: Iterable[Session]
@@ -436,7 +444,7 @@ class Capacity:
         """Return the ids of the lane's workers that are nearest to `value` on the hash ring, busy
         or not. `sessions` must hold all sessions."""
         found: list[tuple[int, int]] = []
-        for pool in _first(self._pools_serving(lane)):
+        for pool in _prefer_normal(self._pools_serving(lane)):
             if pool.ring is None:
                 pool.ring = Ring()
                 for session in sessions:
@@ -448,16 +456,16 @@ class Capacity:
     def first_free(self, lane: tuple[str, str], *, is_preemptible: bool) -> Session | None:
         """Return the lane's preemptible or non-preemptible worker with the most credit.
         Deprioritised workers are never returned."""
-        some, _ = self._free_pools(lane, 1, is_preemptible)
-        return _most_free(some)[0] if some and not some[0].is_last else None
+        pools, _ = self._free_pools(lane, 1, is_preemptible)
+        return _worker_with_most_credit(pools)[0] if pools and not pools[0].is_last else None
 
     def worker_with_most_credit(self, lane: tuple[str, str]) -> Session | None:
         """Return the worker that `choose_recipients` would choose for one job of this lane."""
-        pools = self._pools_serving(lane) if self.many is None else ()
+        pools = self._pools_serving(lane) if self.pool_index is None else ()
         if len(pools) == 1:
-            return pools[0].first()
-        free, able = self._free_pools(lane, 1)
-        return _most_free(free)[0] if able else None
+            return pools[0].best_worker()
+        free, free_workers = self._free_pools(lane, 1)
+        return _worker_with_most_credit(free)[0] if free_workers else None
 
     def overtake_window_ms(self, lane: tuple[str, str], priority: float) -> int:
         """Return how long a preemptible (spot) worker passes over this lane's jobs in favour of
@@ -476,59 +484,61 @@ class Capacity:
         changed."""
         lane = queue, name
         if prefers_preemptible is None:
-            return self._takers(lane, count, jobs_max, recipients_max)
-        takers: list[Recipient] = []
+            return self._choose_from_pools(lane, count, jobs_max, recipients_max)
+        recipients: list[Recipient] = []
         for is_preemptible in (prefers_preemptible, not prefers_preemptible):
-            left = count - sum(taker.share for taker in takers)
-            some_max = recipients_max - len(takers)
-            takers += self._takers(lane, left, jobs_max, some_max, is_preemptible)
-        return takers
+            jobs_left = count - sum(recipient.share for recipient in recipients)
+            recipients_left = recipients_max - len(recipients)
+            recipients += self._choose_from_pools(
+                lane, jobs_left, jobs_max, recipients_left, is_preemptible
+            )
+        return recipients
 
     def _free_pools(
         self, lane: tuple[str, str], wanted: int, is_preemptible: bool | None = None
     ) -> tuple[list[Pool], int]:
         """Return pools that include the lane's `wanted` workers with the most credit, and the
         number of workers with credit. Deprioritised pools count only if there are no others."""
-        if self.many is not None:
-            groups = [group for group in self.many.serving(lane) if group.free]
-            if self.has_last:
-                groups = _first(groups)
+        if self.pool_index is not None:
+            groups = [group for group in self.pool_index.serving(lane) if group.free]
+            if self.has_deprioritised:
+                groups = _prefer_normal(groups)
             if is_preemptible is not None:
                 groups = [each for each in groups if each.is_preemptible is is_preemptible]
-            return most_free(groups, wanted), sum([group.free for group in groups])
+            return pools_with_most_credit(groups, wanted), sum([group.free for group in groups])
         pools = [pool for pool in self._pools_serving(lane) if pool.size]
-        if self.has_last:
-            pools = _first(pools)
+        if self.has_deprioritised:
+            pools = _prefer_normal(pools)
         if is_preemptible is not None:
             pools = [pool for pool in pools if pool.is_preemptible is is_preemptible]
         return pools, sum([pool.size for pool in pools])
 
-    def _takers(
+    def _choose_from_pools(
         self, lane: tuple[str, str], count: int, jobs_max: int, recipients_max: int,
         is_preemptible: bool | None = None,
     ) -> list[Recipient]:  # fmt: skip
-        pools, able = self._free_pools(lane, min(count, recipients_max), is_preemptible)
-        takers: list[Recipient] = []
-        left: list[tuple[Session, Pool]] = []
+        pools, free_workers = self._free_pools(lane, min(count, recipients_max), is_preemptible)
+        recipients: list[Recipient] = []
+        removed: list[tuple[Session, Pool]] = []
         try:
-            while count and able and len(takers) < recipients_max:
-                session, pool = _most_free(pools)
-                taken = min(-(-count // able), session.credit, jobs_max)
-                takers.append(Recipient(session, taken))
-                count -= taken
-                able -= 1
+            while count and free_workers and len(recipients) < recipients_max:
+                session, pool = _worker_with_most_credit(pools)
+                share = min(-(-count // free_workers), session.credit, jobs_max)
+                recipients.append(Recipient(session, share))
+                count -= share
+                free_workers -= 1
                 if count:  # Take it out of the pool, so that it is chosen only once.
-                    session.enter(None)
-                    left.append((session, pool))
+                    session.set_pool(None)
+                    removed.append((session, pool))
         finally:
-            for session, pool in left:
-                session.enter(pool)
-        return takers
+            for session, pool in removed:
+                session.set_pool(pool)
+        return recipients
 
-    def free_among(self, lane: AnyLane, *, is_last: bool) -> int:
+    def count_free(self, lane: AnyLane, *, is_last: bool) -> int:
         """Count the lane's workers with credit, in either the normal or the deprioritised pools."""
-        if self.many is not None:
-            groups = self.many.serving(lane.key)
+        if self.pool_index is not None:
+            groups = self.pool_index.serving(lane.key)
             return sum([group.free for group in groups if group.is_last is is_last])
         pools = self._pools_serving(lane.key)
         return sum(pool.size for pool in pools if pool.is_last is is_last)
@@ -536,10 +546,10 @@ class Capacity:
     def _pools_serving(self, lane: tuple[str, str]) -> list[Pool]:
         pools = self._serving.get(lane)
         if pools is None:
-            if len(self._serving) >= LANES_KNOWN_MAX:
+            if len(self._serving) >= CACHED_LANES_MAX:
                 self._serving.clear()
-            if self.many is not None:
-                pools = [pool for group in self.many.serving(lane) for pool in group.pools]
+            if self.pool_index is not None:
+                pools = [pool for group in self.pool_index.serving(lane) for pool in group.pools]
             else:
                 pools = [pool for pool in self._pools.values() if pool.serves(*lane)]
             pools.sort(key=attrgetter("is_last"))
@@ -561,17 +571,17 @@ class Share(NamedTuple):
     jobs: Sequence[Job]
 
 
-def _first(pools: list[Kind]) -> list[Kind]:
+def _prefer_normal(pools: list[Kind]) -> list[Kind]:
     """Filter out deprioritised pools or groups, unless there are no others."""
     return [pool for pool in pools if not pool.is_last] or pools
 
 
-def _most_free(pools: list[Pool]) -> tuple[Session, Pool]:
+def _worker_with_most_credit(pools: list[Pool]) -> tuple[Session, Pool]:
     """Return the worker with the most credit, and its pool. At least one worker must have
     credit."""
     best: tuple[Session, Pool] | None = None
     for pool in pools:
-        first = pool.first()
+        first = pool.best_worker()
         if first is not None and (best is None or first.credit > best[0].credit):
             best = first, pool
     assert best is not None

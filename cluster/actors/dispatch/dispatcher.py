@@ -20,7 +20,7 @@ from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.poison_job_quarantine import Quarantine
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.dispatch.sticky_routing import Affinity
+from cluster.actors.dispatch.sticky_routing import StickyRouter
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers.registry import WorkerRegistry
@@ -32,10 +32,10 @@ from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.waiting_job_ranges import ids_of, rows_of
 from cluster.machine.tables import Job, JobEntry
-from cluster.policy.load_shedding import HELD_FROM
+from cluster.policy.load_shedding import HELD_PRIORITY_MIN
 from cluster.raft_state import RaftState
 
-LEVEL = COMMAND_LEVELS[AssignMany]
+ASSIGN_MANY_LEVEL = COMMAND_LEVELS[AssignMany]
 RUNNING = lifecycle.RUNNING
 ASSIGN_JOBS_MAX = 1_000
 # Applies while any job needs a lock, which makes assigning ten times slower.
@@ -43,7 +43,7 @@ ASSIGN_LOCKED_MAX = 250
 SHARES_MAX = 500  # Workers served before yielding to the event loop.
 TAKEN_AT_ONCE = 2_000  # Jobs taken before yielding to the event loop.
 ASSIGNING_MAX = 4_000  # Assignments in flight. Further jobs stay in their queues, in order.
-ASSIGNING_JOBS_MAX = 10_000  # Jobs in those assignments, whose results may all arrive at once.
+IN_FLIGHT_JOBS_MAX = 10_000  # Jobs in those assignments, whose results may all arrive at once.
 DELIVERED_AT_ONCE = 1_000  # Jobs sent to workers before yielding to the event loop.
 RECHECK_MS = 1_000  # How often to check again while an overload holds jobs back.
 
@@ -65,16 +65,18 @@ class Dispatcher(Actor):
         self._headroom = Headroom(lambda: raft.state, lambda: raft.now_ms)
         ready.watch(raft.state, self._headroom)
         self._placement = Placement(raft, registry, ready)
-        self._affinity = Affinity(raft, registry, ready)
+        self._affinity = StickyRouter(raft, registry, ready)
         self._quarantine = Quarantine(raft, registry, ready, self._placement)
         self._wake_timer: asyncio.TimerHandle | None = None  # The next timed wake-up.
-        self._lost_track = False  # Set when it is unknown whether taken jobs were assigned.
+        self._needs_rebuild = False  # Set when it is unknown whether taken jobs were assigned.
         self._in_flight = 0  # Unanswered assignments and follow-up tasks.
         self._jobs_in_flight = 0
         # Results not yet processed.
         self._queued_results: deque[tuple[list[Share], Result]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._held_back = False  # A round ended early because too many assignments were in flight.
+        self._is_throttled = (
+            False  # A round ended early because too many assignments were in flight.
+        )
         self.delivery = Delivery(raft, proposer, registry, self._spawn, self._wake_later)
         raft.on_effects(
             self._on_effects, "jobs_ready", "workers_changed", "controls_changed",
@@ -122,7 +124,11 @@ class Dispatcher(Actor):
     @property
     def _waits_for_job_end(self) -> bool:
         """Whether any job is waiting for a running job to end."""
-        return self._headroom.is_short or self._placement.is_short or self._quarantine.is_trying
+        return (
+            self._headroom.waits_for_job_end
+            or self._placement.has_freed_resources
+            or self._quarantine.has_trials
+        )
 
     @property
     def quarantined_ids(self) -> frozenset[int]:
@@ -131,9 +137,9 @@ class Dispatcher(Actor):
 
     async def on_start(self) -> None:
         self._quarantine.forget()
-        if self._lost_track:
+        if self._needs_rebuild:
             self._ready.rebuild(self._raft.state)
-            self._lost_track = False
+            self._needs_rebuild = False
             self._headroom.forget()
             self._placement.forget()
             self._affinity.forget()
@@ -147,21 +153,21 @@ class Dispatcher(Actor):
     async def receive(self, message: Any) -> None:
         self._headroom.begin_round()
         is_overloaded = self._proposer.overload.stage > 0
-        self._ready.held_from_priority = HELD_FROM if is_overloaded else None
+        self._ready.held_from_priority = HELD_PRIORITY_MIN if is_overloaded else None
         try:
             self._ready.begin_round(self._raft.now_ms)
             await self._round()
-            later_ms = self._raft.now_ms + RECHECK_MS if is_overloaded else 0
-            opening = (
+            recheck_ms = self._raft.now_ms + RECHECK_MS if is_overloaded else 0
+            wake_times = (
                 self._headroom.opens_ms, self._ready.opens_ms, self._placement.opens_ms,
-                self._quarantine.opens_ms, later_ms,
+                self._quarantine.opens_ms, recheck_ms,
             )  # fmt: skip
-            if opening_times := [at for at in opening if at]:
-                self._wake_at(min(opening_times))
+            if pending_wake_times := [at for at in wake_times if at]:
+                self._wake_at(min(pending_wake_times))
             elif self._wake_timer is not None:
                 self._wake_at(0)
         except Exception:  # The supervisor logs the error and restarts this actor.
-            self._lost_track = True
+            self._needs_rebuild = True
             raise
 
     def _wake_at(self, opens_ms: int) -> None:
@@ -177,33 +183,37 @@ class Dispatcher(Actor):
     async def _round(self) -> None:
         """Repeat passes until no worker can take another job, because no wake-up comes for
         leftovers."""
-        before = self._jobs_in_flight
+        jobs_at_last_yield = self._jobs_in_flight
         taken_max = TAKEN_AT_ONCE if self._ready.headroom is None else LIMITED_AT_ONCE
         jobs_max = (
             ASSIGN_LOCKED_MAX if self._raft.state.tables.lock_queues.by_job else ASSIGN_JOBS_MAX
         )
-        while self._in_flight < ASSIGNING_MAX and self._jobs_in_flight < ASSIGNING_JOBS_MAX:
+        while self._in_flight < ASSIGNING_MAX and self._jobs_in_flight < IN_FLIGHT_JOBS_MAX:
             trials = self._quarantine.start_trials()
-            found = self._placement.place_jobs(jobs_max) if self._ready.has_placed else []
+            planned = self._placement.place_jobs(jobs_max) if self._ready.has_placed else []
             divided = divide_jobs(self._registry.capacity, self._ready, jobs_max, SHARES_MAX)
-            found += (
+            planned += (
                 self._affinity.route_to_home_workers(divided) if self._ready.sticky else divided
             )
             has_more_work = self._placement.has_more_work
-            if not (found or trials or has_more_work):
+            if not (planned or trials or has_more_work):
                 return
-            shares = trials + self._quarantine.separate_suspects(found)
+            shares = trials + self._quarantine.separate_suspects(planned)
             if not shares and not has_more_work:
                 # Only quarantined jobs were found. The next pass takes the jobs behind them.
                 continue
-            bundles = _bundles(shares, jobs_max if self._raft.feature_level >= LEVEL else 0)
+            bundles = _bundles(
+                shares, jobs_max if self._raft.feature_level >= ASSIGN_MANY_LEVEL else 0
+            )
             if not all(list(map(self._assign, bundles))):
                 return  # A retry is already scheduled.
-            is_long = has_more_work or len(shares) >= SHARES_MAX or self._quarantine.has_more_work
-            if is_long or self._jobs_in_flight - before >= taken_max:
+            should_yield = (
+                has_more_work or len(shares) >= SHARES_MAX or self._quarantine.has_more_work
+            )
+            if should_yield or self._jobs_in_flight - jobs_at_last_yield >= taken_max:
                 await asyncio.sleep(0)
-                before = self._jobs_in_flight
-        self._held_back = True
+                jobs_at_last_yield = self._jobs_in_flight
+        self._is_throttled = True
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -219,11 +229,11 @@ class Dispatcher(Actor):
         self._in_flight -= count
         self._jobs_in_flight -= jobs
         if (
-            self._held_back
+            self._is_throttled
             and self._in_flight <= ASSIGNING_MAX // 2
-            and self._jobs_in_flight <= ASSIGNING_JOBS_MAX // 2
+            and self._jobs_in_flight <= IN_FLIGHT_JOBS_MAX // 2
         ):
-            self._held_back = False
+            self._is_throttled = False
             self.wake()
 
     # -- assigning -------------------------------------------------------------------------------
@@ -251,10 +261,10 @@ class Dispatcher(Actor):
         self._queued_results.append((shares, result))
 
     def _deliver_queued_results(self) -> None:
-        left = DELIVERED_AT_ONCE
-        while self._queued_results and left > 0:
+        budget = DELIVERED_AT_ONCE
+        while self._queued_results and budget > 0:
             shares, result = self._queued_results[0]
-            left -= _jobs_in(shares)
+            budget -= _jobs_in(shares)
             self._deliver_shares(shares, result)
             self._queued_results.popleft()
         if self._queued_results:
@@ -298,8 +308,8 @@ class Dispatcher(Actor):
     def _requeue_refused(self, shares: list[Share], refused: set[int]) -> None:
         """Return refused jobs to their queues. `Delivery.deliver` refunds their credit."""
         for _, jobs in reversed(shares):
-            some = [job for job in rows_of(jobs, self._raft.state) if job.id in refused]
-            self._ready.requeue([*filter(self._is_live, some)])
+            refused_jobs = [job for job in rows_of(jobs, self._raft.state) if job.id in refused]
+            self._ready.requeue([*filter(self._is_live, refused_jobs)])
 
     async def _resolve_unknown(self, shares: list[Share]) -> None:
         """Resolve an assignment with an unknown outcome.
@@ -307,7 +317,7 @@ class Dispatcher(Actor):
         While this node leads, any later commit makes the outcome visible in the state. Otherwise
         the next start of this actor rebuilds the queues from the state.
         """
-        self._lost_track = True
+        self._needs_rebuild = True
         if await self.commit_barrier(shares[0].session):
             self._clear_in_flight(shares)
             for session, jobs in shares:

@@ -11,7 +11,7 @@ from cluster.actors.dispatch.queues.lane_heaps import AnyLane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.spot_worker_rebalancing import PreemptibleRebalancer
 from cluster.actors.workers.session import Session
-from cluster.machine.jobs.storage.waiting_job_ranges import TOGETHER_MIN
+from cluster.machine.jobs.storage.waiting_job_ranges import BULK_ASSIGN_MIN
 from cluster.machine.tables import Job
 
 TAKEN_AT_ONCE = 10_000  # Jobs per pass.
@@ -28,15 +28,21 @@ class _WorkerPass:
     ) -> None:
         self._capacity = capacity
         self._ready = ready
-        self._is_last = is_last
-        if capacity.many is not None:
-            kept = capacity.many.candidate_pools(ready, shares_max, is_last=is_last)
+        self._is_deprioritised = is_last
+        if capacity.pool_index is not None:
+            candidates = capacity.pool_index.candidate_pools(ready, shares_max, is_last=is_last)
         else:
-            kept = [(each, each.served(ready)) for each in capacity.pools(is_last=is_last)]
-        self._pools = [(pool, served) for pool, served in kept if served.begin_round()]
-        self._sharers: dict[AnyLane, int] = {}  # By lane, the workers that still get a share of it.
-        self._served: list[tuple[Session, Pool]] = []
-        self._taken = 0  # jobs
+            candidates = [
+                (each, each.served_lanes(ready)) for each in capacity.pools(is_last=is_last)
+            ]
+        self._pools = [
+            (pool, lane_heaps) for pool, lane_heaps in candidates if lane_heaps.begin_round()
+        ]
+        self._workers_left: dict[
+            AnyLane, int
+        ] = {}  # By lane, the workers that still get a share of it.
+        self._served_workers: list[tuple[Session, Pool]] = []
+        self._jobs_taken = 0  # jobs
         self._shares_max = shares_max
         self._taken_max = TAKEN_AT_ONCE if ready.headroom is None else LIMITED_AT_ONCE
 
@@ -44,96 +50,105 @@ class _WorkerPass:
         if not self._pools:
             return []
         heads = [  # Most credit first. The pool's index breaks ties.
-            (-first.credit, place)
-            for place, (pool, _) in enumerate(self._pools)
-            if (first := pool.first()) is not None
+            (-first.credit, pool_position)
+            for pool_position, (pool, _) in enumerate(self._pools)
+            if (first := pool.best_worker()) is not None
         ]
         heapify(heads)
         shares: list[Share] = []
         try:
-            while heads and len(shares) < self._shares_max and self._taken < self._taken_max:
-                _, place = heappop(heads)
-                below = -heads[0][0] if heads else 0
-                takers = self._takers(place, below, jobs_max, self._shares_max - len(shares))
-                if not takers:
+            while heads and len(shares) < self._shares_max and self._jobs_taken < self._taken_max:
+                _, pool_position = heappop(heads)
+                other_pools_credit = -heads[0][0] if heads else 0
+                recipients = self._next_recipients(
+                    pool_position, other_pools_credit, jobs_max, self._shares_max - len(shares)
+                )
+                if not recipients:
                     continue
-                pool, served = self._pools[place]
-                wanted = sum([taker.share for taker in takers])
-                jobs = served.take(wanted)
+                pool, lane_heaps = self._pools[pool_position]
+                wanted = sum([recipient.share for recipient in recipients])
+                jobs = lane_heaps.take(wanted)
                 if len(jobs) < wanted:  # Some jobs cannot start yet.
-                    shares += _distribute(_reduce_evenly(takers, len(jobs)), jobs)
+                    shares += _distribute(_reduce_evenly(recipients, len(jobs)), jobs)
                     continue
-                shares += _distribute(takers, jobs)
-                if len(served) and (following := pool.first()) is not None:
-                    heappush(heads, (-following.credit, place))
+                shares += _distribute(recipients, jobs)
+                if len(lane_heaps) and (next_worker := pool.best_worker()) is not None:
+                    heappush(heads, (-next_worker.credit, pool_position))
         finally:
-            for session, pool in self._served:
-                session.enter(pool)
+            for session, pool in self._served_workers:
+                session.set_pool(pool)
         return shares
 
-    def _takers(self, place: int, below: int, jobs_max: int, takers_max: int) -> list[Recipient]:
+    def _next_recipients(
+        self, pool_position: int, other_pools_credit: int, jobs_max: int, recipients_max: int
+    ) -> list[Recipient]:
         """Choose the next workers of a pool that get jobs, and how many each gets. Stop when their
-        credit falls under `below`, the highest credit in the other pools.
+        credit falls under `other_pools_credit`, the highest credit in the other pools.
 
         If a worker's share spans several lanes, stop after that worker, because each lane's
         remainder is known only after it has taken its jobs.
         """
-        pool, served = self._pools[place]
-        many = len(served)  # Each of these lanes has at least one job.
-        waits: list[tuple[AnyLane, int]] = []
-        takers: list[Recipient] = []
-        while len(takers) < takers_max and self._taken < self._taken_max:
-            session = pool.first()
-            if session is None or (takers and session.credit < below):
+        pool, lane_heaps = self._pools[pool_position]
+        known_jobs = len(lane_heaps)  # Each of these lanes has at least one job.
+        ready_counts: list[tuple[AnyLane, int]] = []
+        recipients: list[Recipient] = []
+        while len(recipients) < recipients_max and self._jobs_taken < self._taken_max:
+            session = pool.best_worker()
+            if session is None or (recipients and session.credit < other_pools_credit):
                 break
             share = session.credit
-            if share > many:
-                if takers and not waits:
+            if share > known_jobs:
+                if recipients and not ready_counts:
                     break
-                waits = waits or [(lane, self._ready.waits(lane)) for lane in served.lanes()]
-                share = sum(self._share(lane, n) for lane, n in waits if n > 0)
+                ready_counts = ready_counts or [
+                    (lane, self._ready.startable_count(lane)) for lane in lane_heaps.lanes()
+                ]
+                share = sum(self._share(lane, n) for lane, n in ready_counts if n > 0)
                 if not share:
                     break
-            session.enter(None)
-            self._served.append((session, pool))
-            takers.append(Recipient(session, min(session.credit, share, jobs_max)))
-            self._taken += takers[-1].share
-            many -= takers[-1].share
-            if waits:
-                lane, left = waits[0][0], waits[0][1] - takers[-1].share
-                if len(waits) > 1 or left <= 0:
+            session.set_pool(None)
+            self._served_workers.append((session, pool))
+            recipients.append(Recipient(session, min(session.credit, share, jobs_max)))
+            self._jobs_taken += recipients[-1].share
+            known_jobs -= recipients[-1].share
+            if ready_counts:
+                lane, left = ready_counts[0][0], ready_counts[0][1] - recipients[-1].share
+                if len(ready_counts) > 1 or left <= 0:
                     break
-                waits = [(lane, left)]
-        return takers
+                ready_counts = [(lane, left)]
+        return recipients
 
-    def _share(self, lane: AnyLane, waits: int) -> int:
-        """Return how many of a lane's `waits` ready jobs the next worker gets in an even split."""
-        free = self._sharers.get(lane)
-        free = free or self._capacity.free_among(lane, is_last=self._is_last)
-        self._sharers[lane] = free - 1
-        return -(-waits // free)
+    def _share(self, lane: AnyLane, ready_count: int) -> int:
+        """Return how many of a lane's `ready_count` ready jobs the next worker gets in an even
+        split."""
+        free_workers = self._workers_left.get(lane)
+        free_workers = free_workers or self._capacity.count_free(
+            lane, is_last=self._is_deprioritised
+        )
+        self._workers_left[lane] = free_workers - 1
+        return -(-ready_count // free_workers)
 
 
-def _distribute(takers: list[Recipient], jobs: Sequence[Job]) -> Iterator[Share]:
+def _distribute(recipients: list[Recipient], jobs: Sequence[Job]) -> Iterator[Share]:
     """Split `jobs` among the workers in order, and deduct their credit."""
-    at = 0
-    if len(jobs) < TOGETHER_MIN * len(takers):
+    offset = 0
+    if len(jobs) < BULK_ASSIGN_MIN * len(recipients):
         jobs = [*jobs]
-    for session, share in takers:
-        own = jobs[at : at + share]
-        at += share
-        if own:
-            session.credit -= len(own)
-            yield Share(session, own)
+    for session, share in recipients:
+        worker_jobs = jobs[offset : offset + share]
+        offset += share
+        if worker_jobs:
+            session.credit -= len(worker_jobs)
+            yield Share(session, worker_jobs)
 
 
-def _reduce_evenly(takers: list[Recipient], count: int) -> list[Recipient]:
+def _reduce_evenly(recipients: list[Recipient], count: int) -> list[Recipient]:
     """Reduce the workers' shares to `count` jobs in total, as evenly as possible."""
-    found: list[Recipient] = []
-    for place, (session, share) in enumerate(sorted(takers, key=attrgetter("share"))):
-        found.append(Recipient(session, min(share, -(-count // (len(takers) - place)))))
-        count -= found[-1].share
-    return found
+    reduced: list[Recipient] = []
+    for position, (session, share) in enumerate(sorted(recipients, key=attrgetter("share"))):
+        reduced.append(Recipient(session, min(share, -(-count // (len(recipients) - position)))))
+        count -= reduced[-1].share
+    return reduced
 
 
 def divide_jobs(
@@ -144,10 +159,12 @@ def divide_jobs(
     job.
     """
     shares = _WorkerPass(capacity, ready, shares_max).shares(jobs_max)
-    if not shares and capacity.has_last:
+    if not shares and capacity.has_deprioritised:
         shares = _WorkerPass(capacity, ready, shares_max, is_last=True).shares(jobs_max)
     if shares and capacity.is_mixed:
         capacity.preemption_costs.reload_if_due()
-        dealt = PreemptibleRebalancer(capacity, ready.sticky).rebalance(shares)
-        return shares if dealt is None else [Share(*each) for each in dealt.items()]
+        jobs_by_worker = PreemptibleRebalancer(capacity, ready.sticky).rebalance(shares)
+        return (
+            shares if jobs_by_worker is None else [Share(*each) for each in jobs_by_worker.items()]
+        )
     return shares

@@ -22,12 +22,12 @@ from cluster.machine.command_results import AssignedIds, Result
 from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.links.commands import AssignNext
-from cluster.machine.jobs.storage.waiting_job_ranges import TOGETHER_MIN
+from cluster.machine.jobs.storage.waiting_job_ranges import BULK_ASSIGN_MIN
 from cluster.machine.shared_value_types import JobSpec
 from cluster.raft_state import RaftState
 
-LEVEL, RUNS_LEVEL = COMMAND_LEVELS[AssignNew], COMMAND_LEVELS[AssignRun]
-SHARED_LEVEL = COMMAND_LEVELS[AssignSubmitted]
+ASSIGN_NEW_LEVEL, RUNS_LEVEL = COMMAND_LEVELS[AssignNew], COMMAND_LEVELS[AssignRun]
+ASSIGN_SUBMITTED_LEVEL = COMMAND_LEVELS[AssignSubmitted]
 RECIPIENTS_MAX = 64  # Workers per submission. The dispatcher assigns any remaining jobs.
 
 
@@ -60,18 +60,21 @@ class ImmediateDispatch:
         """Return commands, with callbacks, that assign the jobs of these groups, and deduct the
         workers' credit. The commands must directly follow the submission in the entry."""
         proposals: list[Proposal] = []
-        if not (self.is_on and self._dispatcher.is_idle) or self._raft.feature_level < LEVEL:
+        if (
+            not (self.is_on and self._dispatcher.is_idle)
+            or self._raft.feature_level < ASSIGN_NEW_LEVEL
+        ):
             return proposals
         for group in groups:
             recipients = self._choose_workers(group)
-            given = sum(recipient.share for recipient in recipients)
-            if isinstance(group, MixedGroup) and given < len(group.payloads):
+            assigned_count = sum(recipient.share for recipient in recipients)
+            if isinstance(group, MixedGroup) and assigned_count < len(group.payloads):
                 break  # Leave it to the dispatcher, which starts with the most urgent jobs.
             for recipient in recipients:
                 recipient.session.credit -= recipient.share
                 command = AssignNew(recipient.session.worker_id, recipient.share)
                 proposals.append((command, _AssignmentCallback(self, *recipient)))
-            if given < len(group.payloads) or group.unique_keys is not None:
+            if assigned_count < len(group.payloads) or group.unique_keys is not None:
                 # A further assignment would take this group's leftovers instead of the next group.
                 break
             if len(proposals) >= RECIPIENTS_MAX:
@@ -81,7 +84,7 @@ class ImmediateDispatch:
     @property
     def shares_assignments(self) -> bool:
         """Whether every member can read the commands of `assign_single_jobs`."""
-        return self._raft.feature_level >= SHARED_LEVEL
+        return self._raft.feature_level >= ASSIGN_SUBMITTED_LEVEL
 
     def assign_single_jobs(self, groups: Sequence[JobGroup]) -> list[Proposal]:
         """Choose a worker for each submission of one job, and deduct the worker's credit. Return
@@ -191,7 +194,7 @@ class ImmediateDispatch:
         """Look up the jobs that an applied assignment has started, and send them to the worker."""
         job_ids = result.job_ids if isinstance(result, AssignedIds) else []
         delivery = self._dispatcher.delivery
-        if len(job_ids) >= TOGETHER_MIN:
+        if len(job_ids) >= BULK_ASSIGN_MIN:
             id_range = range(job_ids[0], job_ids[-1] + 1)
             if [*id_range] == job_ids and delivery.try_deliver_ranges(
                 session, [id_range], reserved

@@ -25,7 +25,7 @@ from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.workers.job_requirements import RequirementChecker, release_of, with_release
 from cluster.raft_state import RaftState
 
-CHECKS = 60  # Checks per waiting period.
+CHECKS_PER_WAIT = 60  # Checks per waiting period.
 CHECK_INTERVAL_S_MIN = 0.25
 JOBS_AT_ONCE = 1_000
 
@@ -46,41 +46,47 @@ class ReleaseWatch(Actor):
         self._clock = clock
         self._ready = ready
         self._wait_s = wait_s
-        self._missing: dict[Kind, int] = {}  # Since when the release has had no worker.
+        self._missing_since_ms: dict[Kind, int] = {}  # Since when the release has had no worker.
 
     async def on_start(self) -> None:
-        self._missing.clear()
+        self._missing_since_ms.clear()
         self._schedule_check()
 
     def _schedule_check(self) -> None:
-        self._call_in(max(self._wait_s / CHECKS, CHECK_INTERVAL_S_MIN), self.tell, "check")
+        self._call_in(max(self._wait_s / CHECKS_PER_WAIT, CHECK_INTERVAL_S_MIN), self.tell, "check")
 
     async def receive(self, message: Any) -> None:
         if self._ready.has_placed and is_known(ExpireOfRelease, self._raft.feature_level):
             await self._check()
         else:
-            self._missing.clear()
+            self._missing_since_ms.clear()
         self._schedule_check()
 
     async def _check(self) -> None:
-        slices, before, now_ms = Slices(self._clock), self._missing, self._clock.monotonic_ms()
-        self._missing = {}
+        slices, previously_missing, now_ms = (
+            Slices(self._clock),
+            self._missing_since_ms,
+            self._clock.monotonic_ms(),
+        )
+        self._missing_since_ms = {}
         # Copy, because lanes change while this loop yields.
         for lane in list(self._ready.all_placed()):
             release = release_of(lane.wants)
             if not release or lane.is_empty:
                 continue
             await slices.step()
-            kind = (*lane.key, release)
-            places = RequirementChecker(self._raft.state, *lane.key)
-            wanted = with_release(None, release)
-            if wanted is None or not places.find(wanted)[0]:
+            release_key = (*lane.key, release)
+            checker = RequirementChecker(self._raft.state, *lane.key)
+            requirements = with_release(None, release)
+            if requirements is None or not checker.find(requirements)[0]:
                 continue
-            since_ms = self._missing[kind] = before.get(kind, now_ms)
+            since_ms = self._missing_since_ms[release_key] = previously_missing.get(
+                release_key, now_ms
+            )
             if now_ms - since_ms >= self._wait_s * 1000:
-                await self._give_up(lane, release)
+                await self._expire_jobs(lane, release)
 
-    async def _give_up(self, lane: KeyedLane, release: str) -> None:
+    async def _expire_jobs(self, lane: KeyedLane, release: str) -> None:
         message = (
             f"no worker of release {release} was connected for {self._wait_s / 60:g} min: "
             "`quorate jobs retry ID` runs the job on any release"
@@ -97,10 +103,10 @@ class ReleaseWatch(Actor):
 
 def _due_by(lane: KeyedLane, due_ms: int) -> Iterator[int]:
     for line in lane.lines():
-        yield from _first_of(line, due_ms)
+        yield from _due_in_line(line, due_ms)
 
 
-def _first_of(line: Lane, due_ms: int) -> Iterator[int]:
+def _due_in_line(line: Lane, due_ms: int) -> Iterator[int]:
     """Yield the ids of ready jobs that were due by `due_ms`. Each priority is ordered by due
     time."""
     for _, entries in line.levels:

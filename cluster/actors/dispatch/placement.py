@@ -5,7 +5,7 @@ suitable slot. Priority and age still apply: a plain job that is ahead in line g
 has no free slot elsewhere.
 
 There may be a lane for each of ten thousand hosts. So a lane is examined when it gets a job, and is
-then parked ("resting") until a suitable worker has new capacity.
+then parked until a suitable worker has new capacity.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from sortedcontainers import SortedList
 from cluster.actors.dispatch.available_worker_index import Pool, Share
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lane_heaps import (
-    ALL,
-    HELD_BY_NOBODY,
+    DEFAULT_GROUP,
+    NO_HELD_PRIORITY,
     AnyLane,
+    LaneEntry,
     LaneHeaps,
-    Place,
     headroom_of,
 )
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -62,8 +62,10 @@ CandidateSessions = dict[Session, None] | None
 DemandKey = tuple[LaneKey, Labels, Labels, tuple[str, ...]]
 
 Label = tuple[str, str]
-Resting = tuple[HeadKey, int, KeyedLane]
-SWEPT_MIN = 1_000  # With fewer parked lanes, sweeping out the empty ones is not worthwhile.
+ParkedEntry = tuple[HeadKey, int, KeyedLane]
+SWEEP_THRESHOLD_MIN = (
+    1_000  # With fewer parked lanes, sweeping out the empty ones is not worthwhile.
+)
 NO_LABEL = ("", "")
 
 
@@ -79,17 +81,17 @@ class Placement:
         self._raft = raft
         self._registry = registry
         self._ready = ready
-        self._given: dict[int, tuple[int, Wants]] = {}  # Assignments in flight, by job id.
-        self._in_flight = ResourceReservations()
+        self._in_flight_jobs: dict[int, tuple[int, Wants]] = {}  # Assignments in flight, by job id.
+        self._in_flight_resources = ResourceReservations()
         self._reserved_workers = ReservedWorkers(raft, registry, self._may_start)
         self._awake: dict[LaneKey, dict[KeyedLane, CandidateSessions]] = {}  # Lanes to examine.
-        self._resting = ParkedLanes()
-        self._numbers = count()  # Rotates the order of equally good workers.
+        self._parked = ParkedLanes()
+        self._rotation = count()  # Rotates the order of equally good workers.
         # Workers to check against parked lanes, each with the lane after which to resume.
-        self._news: dict[Session, Resting | None] = {}
-        self._later: dict[Session, Resting | None] = {}
-        self._changed: set[int] = set()  # Workers whose in-flight resources were settled.
-        self._failed: dict[
+        self._changed_workers: dict[Session, ParkedEntry | None] = {}
+        self._deferred_workers: dict[Session, ParkedEntry | None] = {}
+        self._settled_workers: set[int] = set()  # Workers whose in-flight resources were settled.
+        self._unmet_demands: dict[
             DemandKey, Amounts
         ] = {}  # Demands that no worker could meet in this pass.
         self._budget = 0
@@ -100,11 +102,11 @@ class Placement:
         return self._reserved_workers.opens_ms
 
     @property
-    def is_short(self) -> bool:
+    def has_freed_resources(self) -> bool:
         """Whether workers have freed resources that waiting jobs may need. A worker's credit
         returns before its resources do, so the dispatcher needs a separate wake-up for this.
         """
-        return len(self._resting) > 0 and bool(self._tables.job_keys.reservations.freed)
+        return len(self._parked) > 0 and bool(self._tables.job_keys.reservations.freed)
 
     @property
     def _tables(self) -> Tables:
@@ -112,8 +114,8 @@ class Placement:
 
     def forget(self) -> None:
         """Drop all in-flight assignments, and stop tracking changes."""
-        self._given.clear()
-        self._in_flight = ResourceReservations()
+        self._in_flight_jobs.clear()
+        self._in_flight_resources = ResourceReservations()
         self.pause()
 
     def pause(self) -> None:
@@ -121,38 +123,42 @@ class Placement:
         placement pass starts from scratch.
         """
         self._reserved_workers.forget()
-        self._ready.placed_news = self._registry.capacity.news = None
+        self._ready.changed_placed_lanes = self._registry.capacity.news = None
         self._tables.job_keys.reservations.freed = None
 
     def clear_in_flight(self, job_ids: Iterable[int]) -> None:
         """Stop counting these jobs' resources as in flight, because the replicated state now shows
         whether the jobs were assigned.
         """
-        for job_id in job_ids if self._given else ():
-            if (given := self._given.pop(job_id, None)) is not None:
-                self._in_flight.reserve(*given, -1)
-                self._changed.add(given[0])
+        for job_id in job_ids if self._in_flight_jobs else ():
+            if (assignment := self._in_flight_jobs.pop(job_id, None)) is not None:
+                self._in_flight_resources.reserve(*assignment, -1)
+                self._settled_workers.add(assignment[0])
 
     def place_jobs(self, jobs_max: int) -> list[Share]:
         """Match ready jobs that require labels or resources to workers, and return each worker's
         share. If there is no share and `has_more_work` is False, no job can be placed.
         """
         self._budget, self.has_more_work = CHECKS_AT_ONCE, False
-        self._failed.clear()
+        self._unmet_demands.clear()
         self._collect_changes()
         shares: list[Share] = []
-        for _, lane, among in sorted(self._first(), key=itemgetter(0)):
+        for _, lane, candidates in sorted(self._startable_lanes(), key=itemgetter(0)):
             if self._budget <= 0:
                 self.has_more_work = True
                 break
-            given = self._serve(lane, among, jobs_max)
-            shares += given
-            if not given and not self._is_held(lane.key):
+            lane_shares = self._serve(lane, candidates, jobs_max)
+            shares += lane_shares
+            if not lane_shares and not self._is_blocked(lane.key):
                 self._park_lane(lane)
-        self._reserved_workers.keep_one(self._resting)
-        self._news.update((each, at) for each, at in self._later.items() if each.credit > 0)
-        self._later.clear()
-        self.has_more_work |= bool(self._news)
+        self._reserved_workers.reserve_one(self._parked)
+        self._changed_workers.update(
+            (each, resume_after)
+            for each, resume_after in self._deferred_workers.items()
+            if each.credit > 0
+        )
+        self._deferred_workers.clear()
+        self.has_more_work |= bool(self._changed_workers)
         # In that case only the next round can find more.
         self.has_more_work &= not self._ready.has_more_work
         return shares
@@ -162,92 +168,104 @@ class Placement:
     def _collect_changes(self) -> None:
         """Collect the lanes and workers that have changed since the last pass."""
         reservations, capacity = self._tables.job_keys.reservations, self._registry.capacity
-        lanes, news, freed = self._ready.placed_news, capacity.news, reservations.freed
-        self._ready.placed_news, capacity.news, reservations.freed = {}, {}, set()
-        self._reserved_workers.review()
-        if lanes is None or news is None or freed is None:  # Tracking was off, so start over.
-            self._awake, self._resting = {}, ParkedLanes()
+        lanes, changed_workers, freed = (
+            self._ready.changed_placed_lanes,
+            capacity.news,
+            reservations.freed,
+        )
+        self._ready.changed_placed_lanes, capacity.news, reservations.freed = {}, {}, set()
+        self._reserved_workers.end_obsolete()
+        if (
+            lanes is None or changed_workers is None or freed is None
+        ):  # Tracking was off, so start over.
+            self._awake, self._parked = {}, ParkedLanes()
             self._reserved_workers.forget()
-            lanes, news, freed = dict.fromkeys(self._ready.all_placed()), {}, set()
+            lanes, changed_workers, freed = dict.fromkeys(self._ready.all_placed()), {}, set()
         for lane in lanes:
-            self._resting.drop(lane)
+            self._parked.drop(lane)
             self._awake.setdefault(lane.key, {})[lane] = None
-        freed |= self._changed | self._reserved_workers.freed
-        self._changed.clear()
+        freed |= self._settled_workers | self._reserved_workers.freed
+        self._settled_workers.clear()
         self._reserved_workers.freed.clear()
-        known = self._registry.sessions
-        self._news.update(news)
-        self._news.update((known[each], None) for each in freed if each in known)
-        if not self._resting:
-            self._news.clear()
-        while self._news and self._budget > 0:
-            self._wake_for(*self._news.popitem())
+        sessions = self._registry.sessions
+        self._changed_workers.update(changed_workers)
+        self._changed_workers.update((sessions[each], None) for each in freed if each in sessions)
+        if not self._parked:
+            self._changed_workers.clear()
+        while self._changed_workers and self._budget > 0:
+            self._wake_for(*self._changed_workers.popitem())
 
-    def _wake_for(self, session: Session, after: Resting | None) -> None:
+    def _wake_for(self, session: Session, after: ParkedEntry | None) -> None:
         """Wake parked lanes that fit this worker, up to one per free slot. Any further lanes are
         woken in the next pass."""
         row, pool = self._tables.workers.get(session.worker_id), session.pool
         if row is None or pool is None:
             return
-        wanted, left, held = session.credit, dict[str, int](), dict[LaneKey, bool]()
-        held_from = self._ready.held_from_priority or HELD_BY_NOBODY
-        for seen, place in enumerate(self._resting.of(pool, row.spec.labels, after), 1):
-            if wanted <= 0 or self._budget <= 0:
-                self._later[session] = after
+        free_slots, unused, blocked = session.credit, dict[str, int](), dict[LaneKey, bool]()
+        held_from = self._ready.held_from_priority or NO_HELD_PRIORITY
+        for scanned, entry in enumerate(self._parked.matching(pool, row.spec.labels, after), 1):
+            if free_slots <= 0 or self._budget <= 0:
+                self._deferred_workers[session] = after
                 break
-            self._budget -= not seen % LANES_PER_CHECK
-            after, (head, _, lane) = place, place
+            self._budget -= not scanned % LANES_PER_CHECK
+            after, (head, _, lane) = entry, entry
             assert lane.wants is not None
             for name, amount in lane.wants.resources:
-                if name not in left:
-                    left[name] = self._unused_amount(session.worker_id, row.spec.labels, name)
-                if left[name] < amount:
+                if name not in unused:
+                    unused[name] = self._unused_amount(session.worker_id, row.spec.labels, name)
+                if unused[name] < amount:
                     break
             else:
                 if not meets_requirements(row.spec.labels, lane.wants):
                     continue
-                if lane.key not in held:
-                    held[lane.key] = self._is_held(lane.key)
-                wanted -= not held[lane.key] and head[0] < held_from  # A blocked lane uses no slot.
-                among = self._awake.setdefault(lane.key, {}).setdefault(lane, {})
-                if among is not None:
-                    among[session] = None
+                if lane.key not in blocked:
+                    blocked[lane.key] = self._is_blocked(lane.key)
+                free_slots -= (
+                    not blocked[lane.key] and head[0] < held_from
+                )  # A blocked lane uses no slot.
+                candidates = self._awake.setdefault(lane.key, {}).setdefault(lane, {})
+                if candidates is not None:
+                    candidates[session] = None
 
-    def _first(self) -> Iterator[tuple[HeadKey, KeyedLane, CandidateSessions]]:
+    def _startable_lanes(self) -> Iterator[tuple[HeadKey, KeyedLane, CandidateSessions]]:
         """Yield the lanes that are not parked and can start a job now, each with its first job's
         sort key and its candidate workers.
         """
-        held_from = self._ready.held_from_priority or HELD_BY_NOBODY
+        held_from = self._ready.held_from_priority or NO_HELD_PRIORITY
         # In an overload, held-back lanes stay awake and must not use up the budget.
-        left = LANES_AT_ONCE if held_from == HELD_BY_NOBODY else COUNT_MAX
+        lanes_left = LANES_AT_ONCE if held_from == NO_HELD_PRIORITY else COUNT_MAX
         for key, lanes in list(self._awake.items()):
-            if self._is_held(key):
+            if self._is_blocked(key):
                 continue
-            if left <= 0:
+            if lanes_left <= 0:
                 self.has_more_work = True
                 break
-            some = [*islice(lanes.items(), left)]
-            left -= len(some)
-            self.has_more_work |= len(some) < len(lanes)
-            for lane, among in some:
+            batch = [*islice(lanes.items(), lanes_left)]
+            lanes_left -= len(batch)
+            self.has_more_work |= len(batch) < len(lanes)
+            for lane, candidates in batch:
                 head = lane.head()
                 if head is not None and head[0] < held_from:
-                    yield head, lane, among
+                    yield head, lane, candidates
                 elif head is None and not self._ready.has_more_work:
-                    self._sleep(lane)  # The lane reports when it has a job that can start.
-                    self._resting.drop(lane)
+                    self._remove_from_awake(
+                        lane
+                    )  # The lane reports when it has a job that can start.
+                    self._parked.drop(lane)
 
-    def _is_held(self, key: LaneKey) -> bool:
+    def _is_blocked(self, key: LaneKey) -> bool:
         """Return whether a pause or limit blocks all jobs of this queue and task."""
-        room = self._ready.headroom
-        return not self._ready.may_start(*key) or (room is not None and not room.of(key))
+        headroom = self._ready.headroom
+        return not self._ready.may_start(*key) or (
+            headroom is not None and not headroom.for_lane(key)
+        )
 
     def _may_start(self, lane: KeyedLane) -> bool:
         """Return whether the lane's first job could start on a free worker."""
-        head, held_from = lane.head(), self._ready.held_from_priority or HELD_BY_NOBODY
-        return head is not None and head[0] < held_from and not self._is_held(lane.key)
+        head, held_from = lane.head(), self._ready.held_from_priority or NO_HELD_PRIORITY
+        return head is not None and head[0] < held_from and not self._is_blocked(lane.key)
 
-    def _sleep(self, lane: KeyedLane) -> None:
+    def _remove_from_awake(self, lane: KeyedLane) -> None:
         lanes = self._awake.get(lane.key, {})
         lanes.pop(lane, None)
         if not lanes:
@@ -255,16 +273,16 @@ class Placement:
 
     def _park_lane(self, lane: KeyedLane) -> None:
         """Park the lane until a worker that may suit it has capacity."""
-        self._sleep(lane)
+        self._remove_from_awake(lane)
         wants, head = lane.wants, lane.head()
         if wants is None or head is None:
             return
-        if lane not in self._resting:
+        if lane not in self._parked:
             labels = self._tables.workers.labels
-            rare = min(
+            rarest_label = min(
                 wants.requires, key=lambda label: len(labels.with_all([label]) or ()), default=None
             )
-            self._resting.add(lane, head, rare)
+            self._parked.add(lane, head, rarest_label)
         if wants.resources:
             self._reserved_workers.wait(lane)
 
@@ -273,21 +291,21 @@ class Placement:
     def _candidates(self, lane: KeyedLane, wants: Wants) -> Iterator[Session]:
         """Yield the workers with a free slot: preferred workers first, then by credit."""
         capacity, labels = self._registry.capacity, self._tables.workers.labels
-        free = capacity.serving(*lane.key)[1]
+        free = capacity.worker_counts(*lane.key)[1]
         if not free:
             return
-        score_of, most = self._scoring(lane, wants)
-        some = labels.with_all(wants.requires)
-        if some is not None and INDEX_SELECTIVITY_MIN * len(some) < free:
-            yield from self._ranked(some, lane, wants)
+        score_of, best_score = self._scoring(lane, wants)
+        matching_ids = labels.with_all(wants.requires)
+        if matching_ids is not None and INDEX_SELECTIVITY_MIN * len(matching_ids) < free:
+            yield from self._ranked(matching_ids, lane, wants)
             return
         preferred = [labels.values(name).get(value, ()) for name, value in wants.prefers]
-        if most == len(preferred) and INDEX_SELECTIVITY_MIN * sum(map(len, preferred)) < free:
-            first = dict.fromkeys(worker_id for each in preferred for worker_id in each)
-            yield from self._ranked(first, lane, wants)
-            yield from (s for s in capacity.free_for(*lane.key) if s.worker_id not in first)
+        if best_score == len(preferred) and INDEX_SELECTIVITY_MIN * sum(map(len, preferred)) < free:
+            preferred_ids = dict.fromkeys(worker_id for each in preferred for worker_id in each)
+            yield from self._ranked(preferred_ids, lane, wants)
+            yield from (s for s in capacity.free_for(*lane.key) if s.worker_id not in preferred_ids)
             return
-        for score in range(most, -1, -1):
+        for score in range(best_score, -1, -1):
             for session in capacity.free_for(*lane.key):
                 if score_of(session) == score:
                     yield session
@@ -295,19 +313,19 @@ class Placement:
     def _ranked(self, worker_ids: Iterable[int], lane: KeyedLane, wants: Wants) -> list[Session]:
         """Sort these workers by preference and credit, and drop those without credit. Ties
         rotate."""
-        known = self._registry.sessions
+        sessions = self._registry.sessions
         found = [
             session
             for worker_id in worker_ids
-            if (session := known.get(worker_id)) is not None
+            if (session := sessions.get(worker_id)) is not None
             and session.credit > 0
             and session.pool is not None
             and session.pool.serves(*lane.key)
         ]
-        turn = next(self._numbers) % len(found) if found else 0
+        rotation = next(self._rotation) % len(found) if found else 0
         score_of, _ = self._scoring(lane, wants)
         return sorted(
-            found[turn:] + found[:turn],
+            found[rotation:] + found[:rotation],
             key=lambda each: (-score_of(each), each.is_last, -each.credit),
         )
 
@@ -317,43 +335,47 @@ class Placement:
         capacity, workers = self._registry.capacity, self._tables.workers
         head = lane.head() if capacity.is_mixed else None
         job = self._tables.jobs.get(head[2]) if head is not None else None
-        likes = capacity.preemption_costs.prefer_placed(job, wants) if job is not None else None
-        if likes is None and not wants.prefers:
+        wants_preemptible = (
+            capacity.preemption_costs.prefer_placed(job, wants) if job is not None else None
+        )
+        if wants_preemptible is None and not wants.prefers:
             return _no_preference, 0
 
         def score(session: Session) -> int:
             row = workers.get(session.worker_id)
             met = preferences_met(row.spec.labels, wants) if row is not None else 0
-            if likes is None:
+            if wants_preemptible is None:
                 return met
-            is_right = session.pool is not None and session.pool.is_preemptible is likes
-            return 2 * met + is_right
+            matches_kind = (
+                session.pool is not None and session.pool.is_preemptible is wants_preemptible
+            )
+            return 2 * met + matches_kind
 
-        most = len(wants.prefers)
-        return score, most if likes is None else 2 * most + 1
+        preference_count = len(wants.prefers)
+        return score, preference_count if wants_preemptible is None else 2 * preference_count + 1
 
     def _eligible_workers(
-        self, lane: KeyedLane, wants: Wants, among: CandidateSessions, most: int
+        self, lane: KeyedLane, wants: Wants, candidates: CandidateSessions, workers_max: int
     ) -> list[Session]:
-        """Return up to `most` workers that can take a job of the lane now, in the order of
+        """Return up to `workers_max` workers that can take a job of the lane now, in the order of
         `_candidates`."""
         names = tuple([name for name, _ in wants.resources])
         demand_key, found = (lane.key, wants.requires, wants.avoids, names), list[Session]()
-        failed = self._failed.get(demand_key)
+        failed = self._unmet_demands.get(demand_key)
         if (
-            among is None
+            candidates is None
             and failed is not None
             and not self._reserved_workers
             and covers(wants.resources, failed)
         ):
             return found  # An equal or smaller demand has already failed.
         workers = self._tables.workers
-        some = (
+        sessions = (
             self._candidates(lane, wants)
-            if among is None
-            else self._ranked([s.worker_id for s in among], lane, wants)
+            if candidates is None
+            else self._ranked([s.worker_id for s in candidates], lane, wants)
         )
-        for session in some:
+        for session in sessions:
             self._budget -= 1
             row = workers.get(session.worker_id)
             if row is None or not meets_requirements(row.spec.labels, wants):
@@ -362,80 +384,85 @@ class Placement:
                 session.worker_id, lane, wants
             ):
                 found.append(session)
-                if len(found) >= most:
+                if len(found) >= workers_max:
                     break
-        if among is None and not found:
-            self._failed[demand_key] = wants.resources
+        if candidates is None and not found:
+            self._unmet_demands[demand_key] = wants.resources
         return found
 
-    def _serve(self, lane: KeyedLane, among: CandidateSessions, jobs_max: int) -> list[Share]:
+    def _serve(self, lane: KeyedLane, candidates: CandidateSessions, jobs_max: int) -> list[Share]:
         wants, shares = lane.wants, list[Share]()
         assert wants is not None
         if lane.queue in self._ready.sticky:
             return self._serve_by_key(
-                lane, wants, self._eligible_workers(lane, wants, among, COUNT_MAX), jobs_max
+                lane, wants, self._eligible_workers(lane, wants, candidates, COUNT_MAX), jobs_max
             )
         score_of, _ = self._scoring(lane, wants)
-        able = [
+        eligible = [
             (score_of(session), session)
-            for session in self._eligible_workers(lane, wants, among, len(lane))
+            for session in self._eligible_workers(lane, wants, candidates, len(lane))
         ]
-        equals = Counter(score for score, _ in able)
-        suitable = {session for _, session in able}
-        for score, session in able:
+        workers_by_score = Counter(score for score, _ in eligible)
+        suitable = {session for _, session in eligible}
+        for score, session in eligible:
             if lane.head() is None:
                 break
             # Less preferred workers get jobs only when these are full.
-            fair = -(-len(lane) // equals[score])
-            equals[score] -= 1
-            most = min(self._jobs_that_fit(session, wants), fair)
-            if jobs := self._take(lane, session, suitable, most, jobs_max):
+            even_share = -(-len(lane) // workers_by_score[score])
+            workers_by_score[score] -= 1
+            placed_max = min(self._jobs_that_fit(session, wants), even_share)
+            if jobs := self._take(lane, session, suitable, placed_max, jobs_max):
                 shares.append(Share(session, jobs))
         return shares
 
     def _take(
-        self, lane: KeyedLane, session: Session, suitable: Container[Session], most: int,
+        self, lane: KeyedLane, session: Session, suitable: Container[Session], placed_max: int,
         jobs_max: int,
     ) -> Sequence[Job]:  # fmt: skip
-        """Takes up to `most` jobs of the lane for a worker, and the plain jobs that are ahead of
-        them in line; at most `jobs_max` in all. `suitable` are the workers that suit the lane."""
+        """Takes up to `placed_max` jobs of the lane for a worker, and the plain jobs that are ahead
+        of them in line; at most `jobs_max` in all. `suitable` are the workers that suit the
+        lane."""
         assert lane.wants is not None and session.pool is not None
-        plain, count = session.pool.served(self._ready), min(session.credit, jobs_max)
+        plain_lanes, count = session.pool.served_lanes(self._ready), min(session.credit, jobs_max)
         taken: list[Job] = []
         placed: list[Job] = []
-        crowded: set[AnyLane] = set()  # plain lanes that need this worker's slots
-        is_contested = plain.begin_round()
-        while len(taken) < count and len(placed) < most and (head := lane.head()) is not None:
-            rival = self._first_plain(plain, lane) if is_contested else None
-            if rival is not None and rival[0] < head:
+        competing_lanes: set[AnyLane] = set()  # plain lanes that need this worker's slots
+        is_contested = plain_lanes.begin_round()
+        while len(taken) < count and len(placed) < placed_max and (head := lane.head()) is not None:
+            plain_entry = self._first_plain(plain_lanes, lane) if is_contested else None
+            if plain_entry is not None and plain_entry[0] < head:
                 # `take` keeps the turns of tenants and weighted queues, and charges them.
-                if rival[2] not in crowded and not self._fits_elsewhere(rival[2], suitable):
-                    crowded.add(rival[2])
-                jobs = plain.take(1) if rival[2] in crowded else ()
+                if plain_entry[2] not in competing_lanes and not self._fits_elsewhere(
+                    plain_entry[2], suitable
+                ):
+                    competing_lanes.add(plain_entry[2])
+                jobs = plain_lanes.take(1) if plain_entry[2] in competing_lanes else ()
                 is_contested = bool(jobs)
                 taken += jobs
                 continue
-            wanted = 1 if rival is not None else min(count - len(taken), most - len(placed))
+            wanted = (
+                1 if plain_entry is not None else min(count - len(taken), placed_max - len(placed))
+            )
             jobs = self._ready.take([lane], wanted)
             taken += jobs
             placed += jobs
-            if rival is None or not jobs:
+            if plain_entry is None or not jobs:
                 break
         session.credit -= len(taken)
         if placed:
             self._reserve_for_jobs(session.worker_id, lane.wants, placed)
         return taken
 
-    def _first_plain(self, plain: LaneHeaps, lane: KeyedLane) -> Place | None:
+    def _first_plain(self, plain: LaneHeaps, lane: KeyedLane) -> LaneEntry | None:
         """Return the heap entry of the first job without worker requirements that may start.
         Priorities count only within the lane's tenant, or within its queue if queues have weights.
         """
-        room, fair_share = self._ready.headroom, self._ready.fair_share
-        group = fair_share.group_of(lane.queue) if fair_share is not None else ALL
+        headroom, fair_share = self._ready.headroom, self._ready.fair_share
+        group = fair_share.group_of(lane.queue) if fair_share is not None else DEFAULT_GROUP
         if not plain.has_group(group):
             return None
         while (first := plain.first(group)) is not None:
-            if room is None or headroom_of(room, first[2]):
+            if headroom is None or headroom_of(headroom, first[2]):
                 break
             plain.take_first(group, 0)  # sets the lane aside until its limit has room again
         return first
@@ -444,43 +471,44 @@ class Placement:
         """Return whether all jobs of `plain`, a lane without requirements, fit into the free slots
         of workers that are not in `suitable`.
         """
-        left = self._ready.waits(plain)
+        jobs_left = self._ready.startable_count(plain)
         for session in self._registry.capacity.free_for(*plain.key):
             self._budget -= 1
             if session not in suitable:
-                left -= session.credit
-                if left <= 0:
+                jobs_left -= session.credit
+                if jobs_left <= 0:
                     return True
         return False
 
     def _serve_by_key(
-        self, lane: KeyedLane, wants: Wants, able: list[Session], jobs_max: int
+        self, lane: KeyedLane, wants: Wants, eligible: list[Session], jobs_max: int
     ) -> list[Share]:
         """Assign the jobs of a queue with sticky routing. Among equally preferred workers, each job
         goes to the one that is nearest to its key on the hash ring.
         """
-        ring, given = Ring(), dict[Session, list[Job]]()
+        ring, jobs_by_worker = Ring(), dict[Session, list[Job]]()
         score_of, _ = self._scoring(lane, wants)
-        scores = {session: score_of(session) for session in able}
-        for session in able:
+        scores = {session: score_of(session) for session in eligible}
+        for session in eligible:
             ring.add(session.worker_id)
-        suitable = set(able)
-        while able and jobs_max and (head := lane.head()) is not None:
+        suitable = set(eligible)
+        while eligible and jobs_max and (head := lane.head()) is not None:
             value = sticky_value(self._raft.state, self._ready, lane.queue, head[2])
-            near = ring.nearest(value) if value is not None else []
-            far = {worker_id: distance for distance, worker_id in reversed(near)}
+            nearest = ring.nearest(value) if value is not None else []
+            distances = {worker_id: distance for distance, worker_id in reversed(nearest)}
             session = min(
-                able, key=lambda e: (-scores[e], far.get(e.worker_id, RING_SIZE), -e.credit)
+                eligible,
+                key=lambda e: (-scores[e], distances.get(e.worker_id, RING_SIZE), -e.credit),
             )
             if session.credit <= 0 or self._jobs_that_fit(session, wants) <= 0:
-                able.remove(session)
+                eligible.remove(session)
                 continue
             jobs = self._take(lane, session, suitable, 1, jobs_max)
             if not jobs:
                 break
             jobs_max -= len(jobs)
-            given.setdefault(session, []).extend(jobs)
-        return [Share(session, jobs) for session, jobs in given.items()]
+            jobs_by_worker.setdefault(session, []).extend(jobs)
+        return [Share(session, jobs) for session, jobs in jobs_by_worker.items()]
 
     def _jobs_that_fit(self, session: Session, wants: Wants) -> int:
         """Return how many jobs with these requirements fit into the worker's free resources."""
@@ -488,12 +516,12 @@ class Placement:
             return COUNT_MAX
         worker_id = session.worker_id
         labels = self._tables.workers[worker_id].spec.labels
-        rooms = (
+        fit_counts = (
             self._unused_amount(worker_id, labels, name) // amount
             for name, amount in wants.resources
             if amount
         )
-        return max(min(rooms, default=COUNT_MAX), 0)
+        return max(min(fit_counts, default=COUNT_MAX), 0)
 
     def _unused_amount(self, worker_id: int, labels: Mapping[str, str], name: str) -> int:
         """Return the worker's unused amount of a resource."""
@@ -501,15 +529,15 @@ class Placement:
         return (
             offered_amount(labels, name)
             - reserved
-            - self._in_flight.reserved_amount(worker_id, name)
+            - self._in_flight_resources.reserved_amount(worker_id, name)
         )
 
     def _reserve_for_jobs(self, worker_id: int, wants: Wants, jobs: Sequence[Job]) -> None:
         self._reserved_workers.end_reservation(worker_id)
         self._budget -= CHECKS_FOR_SHARE
         for job in jobs:
-            self._given[job.id] = worker_id, wants
-            self._in_flight.reserve(worker_id, wants, +1)
+            self._in_flight_jobs[job.id] = worker_id, wants
+            self._in_flight_resources.reserve(worker_id, wants, +1)
 
 
 class ParkedLanes:
@@ -521,35 +549,35 @@ class ParkedLanes:
     """
 
     def __init__(self) -> None:
-        self._places: dict[KeyedLane, tuple[Label, Resting]] = {}
+        self._entries: dict[KeyedLane, tuple[Label, ParkedEntry]] = {}
         self._lanes: dict[tuple[str, str], dict[str, dict[str, Any]]] = {}
-        self._numbers = count()  # Breaks ties, because lanes are not comparable.
-        self._swept = SWEPT_MIN
+        self._tie_breakers = count()  # Breaks ties, because lanes are not comparable.
+        self._sweep_threshold = SWEEP_THRESHOLD_MIN
 
     def __contains__(self, lane: object) -> bool:
-        return lane in self._places
+        return lane in self._entries
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._entries)
 
     def add(self, lane: KeyedLane, head: HeadKey, label: Label | None) -> None:
         self.drop(lane)
-        if len(self._places) >= self._swept:
-            for other in [other for other in self._places if other.is_empty]:
+        if len(self._entries) >= self._sweep_threshold:
+            for other in [other for other in self._entries if other.is_empty]:
                 self.drop(other)
-            self._swept = 2 * len(self._places) + SWEPT_MIN
+            self._sweep_threshold = 2 * len(self._entries) + SWEEP_THRESHOLD_MIN
         name, value = label or NO_LABEL
-        place = head, next(self._numbers), lane
-        self._places[lane] = (name, value), place
+        entry = head, next(self._tie_breakers), lane
+        self._entries[lane] = (name, value), entry
         values = self._lanes.setdefault(lane.key, {}).setdefault(name, {})
-        values.setdefault(value, SortedList()).add(place)
+        values.setdefault(value, SortedList()).add(entry)
 
     def drop(self, lane: KeyedLane) -> None:
-        if lane not in self._places:
+        if lane not in self._entries:
             return
-        (name, value), place = self._places.pop(lane)
+        (name, value), entry = self._entries.pop(lane)
         names = self._lanes[lane.key]
-        names[name][value].remove(place)
+        names[name][value].remove(entry)
         if not names[name][value]:
             del names[name][value]
         if not names[name]:
@@ -557,7 +585,9 @@ class ParkedLanes:
         if not names:
             del self._lanes[lane.key]
 
-    def of(self, pool: Pool, labels: Mapping[str, str], after: Resting | None) -> Iterator[Resting]:
+    def matching(
+        self, pool: Pool, labels: Mapping[str, str], after: ParkedEntry | None
+    ) -> Iterator[ParkedEntry]:
         """Yield the lanes after `after` that may fit a worker with this pool and these labels."""
         found: list[Any] = []
         for key, names in self._lanes.items():
@@ -576,8 +606,11 @@ class ParkedLanes:
 # is reserved for it. Other jobs that need resources may start there only if they will time out
 # before the worker becomes free anyway (backfilling).
 
-TIMEOUT_MS = 60_000
-MISSES_MAX, AGAIN_MS = 3, 10_000  # After MISSES_MAX failed reservations, pause for AGAIN_MS.
+RESERVE_AFTER_MS = 60_000
+MISSES_MAX, RESERVATION_RETRY_MS = (
+    3,
+    10_000,
+)  # After MISSES_MAX failed reservations, pause for RESERVATION_RETRY_MS.
 
 
 class Reservation(NamedTuple):
@@ -605,7 +638,7 @@ class ReservedWorkers:
         self._queued: dict[KeyedLane, None] = {}  # The lanes in the heap below.
         # By the time at which each qualifies.
         self._due_heap: list[tuple[int, int, KeyedLane]] = []
-        self._numbers = count()  # Breaks ties, because lanes are not comparable.
+        self._tie_breakers = count()  # Breaks ties, because lanes are not comparable.
         self._misses, self._retry_at_ms = 0, 0  # Counts failed reservations.
         self.freed: set[int] = set()
         self.opens_ms = 0
@@ -618,23 +651,23 @@ class ReservedWorkers:
         self._queued.clear()
         self._due_heap.clear()
 
-    def review(self) -> None:
+    def end_obsolete(self) -> None:
         """End reservations whose worker has left or whose lane cannot start a job."""
-        for worker_id, kept in list(self._reservations.items()):
-            if worker_id not in self._registry.sessions or not self._may_start(kept.lane):
+        for worker_id, reservation in list(self._reservations.items()):
+            if worker_id not in self._registry.sessions or not self._may_start(reservation.lane):
                 self.end_reservation(worker_id)
-                self.wait(kept.lane, AGAIN_MS)
+                self.wait(reservation.lane, RESERVATION_RETRY_MS)
 
     def may_use(self, worker_id: int, lane: KeyedLane, wants: Wants) -> bool:
-        kept = self._reservations.get(worker_id)
-        if kept is None or kept.lane is lane or not wants.resources:
+        reservation = self._reservations.get(worker_id)
+        if reservation is None or reservation.lane is lane or not wants.resources:
             return True
-        return self._raft.now_ms + lane.next_timeout_ms() <= kept.free_ms
+        return self._raft.now_ms + lane.next_timeout_ms() <= reservation.free_ms
 
     def end_reservation(self, worker_id: int) -> None:
         """End the worker's reservation, if it has one."""
-        kept = self._reservations.pop(worker_id, None)
-        if kept is not None:
+        reservation = self._reservations.pop(worker_id, None)
+        if reservation is not None:
             self.freed.add(worker_id)
             self._misses = 0
 
@@ -642,10 +675,10 @@ class ReservedWorkers:
         """Queue the lane for a reservation, behind the lanes that already qualify."""
         if (head := lane.head()) is not None and lane not in self._queued:
             self._queued[lane] = None
-            at_ms = max(head[1] + TIMEOUT_MS, self._raft.now_ms + pause_ms)
-            heappush(self._due_heap, (at_ms, next(self._numbers), lane))
+            at_ms = max(head[1] + RESERVE_AFTER_MS, self._raft.now_ms + pause_ms)
+            heappush(self._due_heap, (at_ms, next(self._tie_breakers), lane))
 
-    def keep_one(self, resting: Container[KeyedLane]) -> None:
+    def reserve_one(self, parked: Container[KeyedLane]) -> None:
         """Reserve a worker for one lane whose first job has waited too long. This scans all
         workers, so each pass tries only one lane."""
         now_ms = self._raft.now_ms
@@ -654,26 +687,26 @@ class ReservedWorkers:
         while self._misses < MISSES_MAX and self._due_heap and self._due_heap[0][0] <= now_ms:
             lane = heappop(self._due_heap)[2]
             del self._queued[lane]
-            if lane not in resting or any(k.lane is lane for k in self._reservations.values()):
+            if lane not in parked or any(k.lane is lane for k in self._reservations.values()):
                 continue  # The lane is queued again when it is next parked.
             if not self._may_start(lane):
-                self.wait(lane, AGAIN_MS)
+                self.wait(lane, RESERVATION_RETRY_MS)
                 continue
-            if not self._keep(lane):
+            if not self._reserve_for(lane):
                 self.wait(lane)
                 self._misses += 1
-                self._retry_at_ms = now_ms + AGAIN_MS
+                self._retry_at_ms = now_ms + RESERVATION_RETRY_MS
             break
         self.opens_ms = self._due_heap[0][0] if self._due_heap else 0
         if self.opens_ms and self._misses >= MISSES_MAX:
             self.opens_ms = max(self.opens_ms, self._retry_at_ms)
 
-    def _keep(self, lane: KeyedLane) -> bool:
+    def _reserve_for(self, lane: KeyedLane) -> bool:
         tables, wants, now_ms = self._raft.state.tables, lane.wants, self._raft.now_ms
         assert wants is not None
-        some = tables.workers.labels.with_all(wants.requires)
+        matching_ids = tables.workers.labels.with_all(wants.requires)
         best: tuple[int, int] | None = None
-        for worker_id in list(self._registry.sessions if some is None else some):
+        for worker_id in list(self._registry.sessions if matching_ids is None else matching_ids):
             session, row = self._registry.sessions.get(worker_id), tables.workers.get(worker_id)
             if (
                 row is None
@@ -684,12 +717,12 @@ class ReservedWorkers:
                 continue
             if not session.pool.serves(*lane.key) or not meets_requirements(row.spec.labels, wants):
                 continue
-            ends = [
+            timeouts_ms = [
                 job.started_ms + job.spec_row.spec.timeout_ms
                 for job_id in row.running
                 if tables.job_keys.wants(job_id) and (job := tables.jobs.row(job_id)) is not None
             ]
-            free_ms = max(ends, default=now_ms)
+            free_ms = max(timeouts_ms, default=now_ms)
             if best is None or free_ms < best[0]:
                 best = free_ms, worker_id
         if best is not None:

@@ -23,9 +23,9 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import (
-    could_explain,
+    could_have_crashed_worker,
     is_suspect,
-    lasted_ms,
+    longest_lost_attempt_ms,
     lost_workers,
     was_lost_before,
 )
@@ -36,9 +36,11 @@ from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.dispatcher")
 
-TIMEOUT_MS = 60_000  # How long to wait for a worker to empty. Then suspects run with other jobs.
+DRAIN_TIMEOUT_MS = (
+    60_000  # How long to wait for a worker to empty. Then suspects run with other jobs.
+)
 TRIAL_MS_MAX = 60_000  # Limits a trial, because with a single worker all other jobs wait.
-SIGN_MS = 500  # The interval between checks for a worker's heartbeat.
+HEARTBEAT_CHECK_MS = 500  # The interval between checks for a worker's heartbeat.
 SCANNED_AT_ONCE = 5_000  # More jobs than one pass assigns.
 
 
@@ -64,7 +66,7 @@ class Quarantine:
         self._registry = registry
         self._ready = ready
         self._placement = placement
-        self._returned: deque[Job] = deque()  # Jobs of lost workers, not yet examined.
+        self._lost_jobs: deque[Job] = deque()  # Jobs of lost workers, not yet examined.
         self._waiting: dict[int, Job] = {}
         self._taken: set[int] = set()  # The waiting suspects that were removed from their queues.
         self._trials: dict[Session, SuspectReservation] = {}
@@ -75,10 +77,10 @@ class Quarantine:
     @property
     def has_more_work(self) -> bool:
         """Whether some jobs of lost workers have not been examined yet."""
-        return bool(self._returned)
+        return bool(self._lost_jobs)
 
     @property
-    def is_trying(self) -> bool:
+    def has_trials(self) -> bool:
         """Whether a worker is reserved for a suspect, so that the dispatcher must wake when a job
         ends.
         """
@@ -91,7 +93,7 @@ class Quarantine:
 
     def forget(self) -> None:
         """End all reservations, and return waiting suspects to their queues."""
-        self._returned.clear()
+        self._lost_jobs.clear()
         for session in list(self._trials):
             self._release(session)
         self._requeue_all()
@@ -101,21 +103,21 @@ class Quarantine:
     def _requeue_all(self) -> None:
         waiting, self._waiting = self._waiting, {}
         taken, self._taken = self._taken, set()
-        back = [job for job in waiting.values() if job.id in taken]
-        self._ready.clear_in_flight([job.id for job in back])
-        self._ready.requeue([job for job in back if self._is_ready(job)])
+        to_requeue = [job for job in waiting.values() if job.id in taken]
+        self._ready.clear_in_flight([job.id for job in to_requeue])
+        self._ready.requeue([job for job in to_requeue if self._is_ready(job)])
 
     def note_lost_jobs(self, entries: Iterable[JobEntry]) -> None:
         """Note the jobs of a lost worker, so that suspects are found before they are dispatched. A
         suspect that started late on the next worker could be blamed for another job's crash."""
-        self._returned.extend(single_jobs(entries))
+        self._lost_jobs.extend(single_jobs(entries))
 
     def _find_suspects(self) -> None:
         """Check the next batch of lost workers' jobs for those that may have caused the crash. One
         worker may leave 100,000 jobs.
         """
-        for _ in range(min(len(self._returned), SCANNED_AT_ONCE)):
-            job = self._returned.popleft()
+        for _ in range(min(len(self._lost_jobs), SCANNED_AT_ONCE)):
+            job = self._lost_jobs.popleft()
             if job.extra is not None and is_suspect(job):
                 self._waiting[job.id] = job
 
@@ -126,25 +128,25 @@ class Quarantine:
         """
         if not self._raft.state.totals.lost_workers:
             return shares
-        others = []
+        safe_shares = []
         for session, jobs in shares:
-            aside = {job.id: job for job in with_extra(jobs) if self._is_held(job)}
-            if not aside:
-                others.append(Share(session, jobs))
+            held_back = {job.id: job for job in with_extra(jobs) if self._should_hold(job)}
+            if not held_back:
+                safe_shares.append(Share(session, jobs))
                 continue
-            rest = [job for job in jobs if job.id not in aside]
+            rest = [job for job in jobs if job.id not in held_back]
             self._placement.clear_in_flight([job.id for job in jobs])
             session.credit += len(jobs)
-            going = [trial for trial in self._trials.values() if trial.has_begun]
-            begun = {trial.job.id for trial in going if not trial.is_decided}
-            suspects = [job for job in aside.values() if job.id not in begun]
+            begun_trials = [trial for trial in self._trials.values() if trial.has_begun]
+            in_flight_ids = {trial.job.id for trial in begun_trials if not trial.is_decided}
+            suspects = [job for job in held_back.values() if job.id not in in_flight_ids]
             self._waiting.update((job.id, job) for job in suspects)
             self._taken.update(job.id for job in suspects)
-            if suspects and self._may_start_trial() and not self._runs_at(session):
-                self._keep(session, suspects[0])
+            if suspects and self._may_start_trial() and not self._running_ids(session):
+                self._reserve(session, suspects[0])
             self._ready.clear_in_flight([job.id for job in rest])
             self._ready.requeue(rest)
-        return others
+        return safe_shares
 
     def clear_in_flight(self, job_ids: Sequence[int]) -> None:
         """Record that the state now shows whether the suspects among these jobs were assigned."""
@@ -153,7 +155,7 @@ class Quarantine:
             for trial in self._trials.values():
                 trial.is_decided = trial.is_decided or (trial.has_begun and trial.job.id in ids)
 
-    def _is_held(self, job: Job) -> bool:
+    def _should_hold(self, job: Job) -> bool:
         if job.id in self._exempt:
             self._exempt.discard(job.id)
             return False
@@ -164,7 +166,7 @@ class Quarantine:
         waiting suspects, and return the assignments of the suspects that start now.
         """
         self.opens_ms = 0
-        if self._returned:
+        if self._lost_jobs:
             self._find_suspects()
         if not self._waiting and not self._trials:
             self._harmless.clear()
@@ -175,8 +177,8 @@ class Quarantine:
             if self._is_over(session, trial):
                 self._release(session)
                 if trial.has_begun and self._is_harmless(session, trial.job):
-                    self._clear(trial.job)
-        self._choose()
+                    self._mark_harmless(trial.job)
+        self._reserve_workers()
         return [
             Share(session, [trial.job])
             for session, trial in list(self._trials.items())
@@ -199,35 +201,35 @@ class Quarantine:
     def _may_start_trial(self) -> bool:
         return len(self._trials) < max(len(self._registry.sessions) // 2, 1)
 
-    def _choose(self) -> None:
+    def _reserve_workers(self) -> None:
         """Reserve the least busy suitable workers for waiting suspects."""
-        kept = {trial.job.id: session for session, trial in self._trials.items()}
+        reserved_by_job = {trial.job.id: session for session, trial in self._trials.items()}
         for job in sorted(self._waiting.values(), key=lambda job: not was_lost_before(job)):
-            old = kept.get(job.id)
-            if not self._may_start(job) or (old is None and not self._may_start_trial()):
+            reserved = reserved_by_job.get(job.id)
+            if not self._may_start(job) or (reserved is None and not self._may_start_trial()):
                 continue
             free = self._registry.capacity.free_for(*job.spec_row.lane)
-            able = [session for session in free if self._suits(session, job)]
-            best = min(able, key=lambda session: len(self._runs_at(session)), default=None)
-            if best is None or (old is not None and self._runs_at(best)):
+            suitable = [session for session in free if self._suits(session, job)]
+            best = min(suitable, key=lambda session: len(self._running_ids(session)), default=None)
+            if best is None or (reserved is not None and self._running_ids(best)):
                 continue
-            if old is not None and self._runs_at(old):
-                self._release(old)  # An empty worker has become available.
-                self._keep(best, job)
-            elif old is None:
-                self._keep(best, job)
+            if reserved is not None and self._running_ids(reserved):
+                self._release(reserved)  # An empty worker has become available.
+                self._reserve(best, job)
+            elif reserved is None:
+                self._reserve(best, job)
 
     def _may_start(self, job: Job) -> bool:
         """Return whether the suspect may start. A job under a limit must first have been taken from
         its queue, which checks the limit."""
-        lane, room = job.spec_row.lane, self._ready.headroom
-        is_limited = room is not None and bool(room.limits(lane))
+        lane, headroom = job.spec_row.lane, self._ready.headroom
+        is_limited = headroom is not None and bool(headroom.has_limit(lane))
         has_keys = job.id in self._raft.state.tables.job_keys.jobs
-        is_free = job.id in self._taken or not (is_limited or has_keys)
+        is_within_limits = job.id in self._taken or not (is_limited or has_keys)
         held_from = self._ready.held_from_priority
         if held_from is not None and job.spec_row.spec.priority >= held_from:
             return False
-        return is_free and self._ready.may_start(*lane)
+        return is_within_limits and self._ready.may_start(*lane)
 
     def _suits(self, session: Session, job: Job) -> bool:
         tables = self._raft.state.tables
@@ -238,21 +240,21 @@ class Quarantine:
         has_room = tables.job_keys.reservations.jobs_that_fit(session.worker_id, labels, wants) > 0
         return has_room and meets_requirements(labels, wants)
 
-    def _runs_at(self, session: Session) -> Sequence[int]:
+    def _running_ids(self, session: Session) -> Sequence[int]:
         row = self._raft.state.tables.workers.get(session.worker_id)
         return list(row.running) if row is not None else []
 
     # -- workers ---------------------------------------------------------------------------------
 
-    def _keep(self, session: Session, job: Job) -> None:
+    def _reserve(self, session: Session, job: Job) -> None:
         self._trials[session] = SuspectReservation(job, self._raft.now_ms)
         session.is_reserved = True
-        self._registry.follow_offer(session)
+        self._registry.update_eligibility(session)
 
     def _release(self, session: Session) -> None:
         del self._trials[session]
         session.is_reserved = False
-        self._registry.follow_offer(session)
+        self._registry.update_eligibility(session)
 
     def _try_start_trial(self, session: Session, trial: SuspectReservation) -> bool:
         """Start a suspect on its reserved worker if no other job there could crash the worker.
@@ -260,15 +262,15 @@ class Quarantine:
         """
         state, job, now_ms = self._raft.state, trial.job, self._raft.now_ms
         seen_ms = self._seen_ms(session)
-        running = self._runs_at(session)
+        running = self._running_ids(session)
         row = state.tables.workers.get(session.worker_id)
         if row is None or session.credit <= 0:
             return False
         is_settled = session.polls or session.credit + len(running) >= row.spec.slots
         others = (other for i in running if (other := state.tables.jobs.row(i)) is not None)
-        if not is_settled or any(could_explain(other, seen_ms) for other in others):
-            if now_ms < trial.since_ms + TIMEOUT_MS:
-                self._check_at(trial.since_ms + TIMEOUT_MS)
+        if not is_settled or any(could_have_crashed_worker(other, seen_ms) for other in others):
+            if now_ms < trial.since_ms + DRAIN_TIMEOUT_MS:
+                self._check_at(trial.since_ms + DRAIN_TIMEOUT_MS)
             else:  # The worker's other jobs take too long.
                 self._exempt_all()
             return False
@@ -294,19 +296,19 @@ class Quarantine:
         """
         if self._raft.state.tables.jobs.row(job.id) is job:
             seen_ms = self._seen_ms(session)
-            return job.state == lifecycle.RUNNING and not could_explain(job, seen_ms)
+            return job.state == lifecycle.RUNNING and not could_have_crashed_worker(job, seen_ms)
         attempts = job.extra.attempts if job.extra is not None else None
-        ends = [each.outcome for each in attempts or () if each.number == job.attempt]
-        return "lost" not in ends and "released" not in ends
+        outcomes = [each.outcome for each in attempts or () if each.number == job.attempt]
+        return "lost" not in outcomes and "released" not in outcomes
 
-    def _clear(self, job: Job) -> None:
-        jobs = self._registry.outages.jobs
-        if len(self._harmless) > len(jobs):  # Some of these workers were lost long ago.
+    def _mark_harmless(self, job: Job) -> None:
+        job_counts = self._registry.outages.jobs
+        if len(self._harmless) > len(job_counts):  # Some of these workers were lost long ago.
             self._harmless.clear()
-        for worker_id in lost_workers(job) & jobs.keys():
+        for worker_id in lost_workers(job) & job_counts.keys():
             harmless = self._harmless.setdefault(worker_id, set())
             harmless.add(job.id)
-            if self._waiting and len(harmless) == jobs[worker_id]:
+            if self._waiting and len(harmless) == job_counts[worker_id]:
                 log.info(
                     "no job of the lost worker w%d has crashed a worker again, so the jobs "
                     "that were held back as suspects now run normally",
@@ -329,13 +331,20 @@ class Quarantine:
             return True
         now_ms = self._raft.now_ms
         if job.state == lifecycle.READY and not trial.is_decided:  # The assignment is in flight.
-            self._check_at(now_ms + SIGN_MS)
+            self._check_at(now_ms + HEARTBEAT_CHECK_MS)
             return False
-        if job.state != lifecycle.RUNNING or not could_explain(job, self._seen_ms(session)):
+        if job.state != lifecycle.RUNNING or not could_have_crashed_worker(
+            job, self._seen_ms(session)
+        ):
             return True
         if now_ms >= job.started_ms + TRIAL_MS_MAX:
             return True
-        self._check_at(max(job.started_ms + min(lasted_ms(job), TRIAL_MS_MAX), now_ms + SIGN_MS))
+        self._check_at(
+            max(
+                job.started_ms + min(longest_lost_attempt_ms(job), TRIAL_MS_MAX),
+                now_ms + HEARTBEAT_CHECK_MS,
+            )
+        )
         return False
 
     def _check_at(self, at_ms: int) -> None:

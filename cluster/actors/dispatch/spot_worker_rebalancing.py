@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from cluster.actors.workers.session import Session
     from cluster.machine.state import State
 
-CHANGES_TRIED = 8  # Swap partners that are tried per job.
+SWAP_CANDIDATES_MAX = 8  # Swap partners that are tried per job.
 
 LaneKey = tuple[str, str]
 
@@ -52,14 +52,14 @@ class PreemptionCosts:
             self.run_times.reload_if_due()
 
     def overtake_window_ms(self, lane: LaneKey, priority: float) -> int:
-        return overtake_window_ms(self._usual_s(lane), priority)
+        return overtake_window_ms(self._run_time_s(lane), priority)
 
     def prefer_new(self, group: JobGroup) -> bool | None:
         """Return whether new jobs should prefer preemptible workers, or None for no preference."""
         self.reload_if_due()
         spec = group.spec
-        usual_s = self._usual_s((spec.queue, spec.name))
-        cost = PreemptionCost(usual_s, spec.priority, spec.max_retries, group.deadline_ms > 0)
+        run_time_s = self._run_time_s((spec.queue, spec.name))
+        cost = PreemptionCost(run_time_s, spec.priority, spec.max_retries, group.deadline_ms > 0)
         return prefers_preemptible(cost.cost_s)
 
     def prefer_placed(self, job: Job, wants: Wants) -> bool | None:
@@ -72,19 +72,19 @@ class PreemptionCosts:
             return False  # Stable workers lack the label, so label matching would not find them.
         if any(name == PREEMPTIBLE for name, _ in (*wants.requires, *wants.avoids, *wants.prefers)):
             return None
-        return prefers_preemptible(self.of(job))
+        return prefers_preemptible(self.cost_of(job))
 
-    def of(self, job: Job) -> float:
+    def cost_of(self, job: Job) -> float:
         spec, extra = job.spec_row.spec, job.extra
         return PreemptionCost(
-            self._usual_s(job.spec_row.lane),
+            self._run_time_s(job.spec_row.lane),
             spec.priority,
             spec.max_retries - job.failures,
             extra is not None and extra.deadline_ms > 0,
             self._is_awaited(job.id),
         ).cost_s
 
-    def _usual_s(self, lane: LaneKey) -> float | None:
+    def _run_time_s(self, lane: LaneKey) -> float | None:
         return self.run_times.known_s(*lane) if self.run_times is not None else None
 
     @property
@@ -114,52 +114,52 @@ class PreemptibleRebalancer:
         self, shares: Sequence[tuple[Session, Sequence[Job]]]
     ) -> dict[Session, list[Job]] | None:
         """Return the rearranged jobs by worker, or None if no job moved."""
-        preemptible, steady = list[_CostedAssignment](), list[_CostedAssignment]()
+        preemptible, stable = list[_CostedAssignment](), list[_CostedAssignment]()
         for session, jobs in shares:
             if session.pool is not None:
-                some = preemptible if session.pool.is_preemptible else steady
-                some += self._costed_assignments(session, jobs)
+                assignments = preemptible if session.pool.is_preemptible else stable
+                assignments += self._costed_assignments(session, jobs)
         preemptible.sort(key=attrgetter("cost"), reverse=True)
-        steady.sort(key=attrgetter("cost"))
-        others = deque(steady)
-        for given in preemptible:
-            if prefers_preemptible(given.cost) is not False:
+        stable.sort(key=attrgetter("cost"))
+        swap_candidates = deque(stable)
+        for assignment in preemptible:
+            if prefers_preemptible(assignment.cost) is not False:
                 break
-            if not self._move(given, is_preemptible=False):
-                self._swap(given, others)
-        for given in steady:
-            if not prefers_preemptible(given.cost):
+            if not self._move(assignment, is_preemptible=False):
+                self._swap(assignment, swap_candidates)
+        for assignment in stable:
+            if not prefers_preemptible(assignment.cost):
                 break
-            if given.job.id not in self._moved:
-                self._move(given, is_preemptible=True)
+            if assignment.job.id not in self._moved:
+                self._move(assignment, is_preemptible=True)
         if not self._moved:
             return None
-        dealt: dict[Session, list[Job]] = {}
+        jobs_by_worker: dict[Session, list[Job]] = {}
         for session, jobs in shares:
             for job in jobs:
-                dealt.setdefault(self._moved.get(job.id, session), []).append(job)
-        return dealt
+                jobs_by_worker.setdefault(self._moved.get(job.id, session), []).append(job)
+        return jobs_by_worker
 
     def _costed_assignments(
         self, session: Session, jobs: Sequence[Job]
     ) -> Iterator[_CostedAssignment]:
-        costs, known = self._capacity.preemption_costs, dict[int, float]()
+        costs, cost_by_spec = self._capacity.preemption_costs, dict[int, float]()
         any_awaited = costs.any_awaited
         for job in jobs:
             if job.spec_row.spec.queue in self._sticky:
                 continue
             if job.extra is not None or job.failures or any_awaited:
-                yield _CostedAssignment(costs.of(job), session, job)
+                yield _CostedAssignment(costs.cost_of(job), session, job)
                 continue
-            kind = id(job.spec_row)  # Jobs with the same spec share this object.
-            if kind not in known:
-                known[kind] = costs.of(job)
-            yield _CostedAssignment(known[kind], session, job)
+            spec_id = id(job.spec_row)  # Jobs with the same spec share this object.
+            if spec_id not in cost_by_spec:
+                cost_by_spec[spec_id] = costs.cost_of(job)
+            yield _CostedAssignment(cost_by_spec[spec_id], session, job)
 
-    def _move(self, given: _CostedAssignment, *, is_preemptible: bool) -> bool:
+    def _move(self, assignment: _CostedAssignment, *, is_preemptible: bool) -> bool:
         """Move a job to a free slot on a preemptible or stable worker. Return whether there was
         one."""
-        lane = given.job.spec_row.lane
+        lane = assignment.job.spec_row.lane
         if lane in self._full[is_preemptible]:
             return False
         session = self._capacity.first_free(lane, is_preemptible=is_preemptible)
@@ -167,22 +167,24 @@ class PreemptibleRebalancer:
             self._full[is_preemptible].add(lane)
             return False
         session.credit -= 1
-        given.session.credit += 1
+        assignment.session.credit += 1
         self._full[not is_preemptible].clear()  # The job's old slot is free now.
-        self._moved[given.job.id] = session
+        self._moved[assignment.job.id] = session
         return True
 
-    def _swap(self, given: _CostedAssignment, others: deque[_CostedAssignment]) -> None:
-        """Swap workers between a job on a preemptible worker and the job in `others` that would
-        lose least by preemption, if both workers can run both jobs.
+    def _swap(
+        self, assignment: _CostedAssignment, swap_candidates: deque[_CostedAssignment]
+    ) -> None:
+        """Swap workers between a job on a preemptible worker and the job in `swap_candidates` that
+        would lose least by preemption, if both workers can run both jobs.
         """
-        for place, other in enumerate(islice(others, CHANGES_TRIED)):
-            if other.cost >= given.cost:
+        for position, other in enumerate(islice(swap_candidates, SWAP_CANDIDATES_MAX)):
+            if other.cost >= assignment.cost:
                 return
-            if _serves(given.session, other.job) and _serves(other.session, given.job):
-                self._moved[given.job.id] = other.session
-                self._moved[other.job.id] = given.session
-                del others[place]
+            if _serves(assignment.session, other.job) and _serves(other.session, assignment.job):
+                self._moved[assignment.job.id] = other.session
+                self._moved[other.job.id] = assignment.session
+                del swap_candidates[position]
                 return
 
 

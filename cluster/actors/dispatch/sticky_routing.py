@@ -18,10 +18,10 @@ from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
 
 OVERTAKE_MS = 5_000  # How long other jobs may overtake a job.
-PASSED_KEPT_MS = 600_000  # Overtaken jobs are forgotten after this time, as some get cancelled.
-SEEN_PER_WORKER = 3  # Waiting jobs examined per worker, so that most workers find their own.
-SEEN_MAX = 64
-SEEN_AT_ONCE = 16  # The batch size for examining them. One batch is usually enough.
+OVERTAKEN_TTL_MS = 600_000  # Overtaken jobs are forgotten after this time, as some get cancelled.
+SCANNED_PER_WORKER = 3  # Waiting jobs examined per worker, so that most workers find their own.
+SCANNED_MAX = 64
+SCANNED_AT_ONCE = 16  # The batch size for examining them. One batch is usually enough.
 
 LaneKey = tuple[str, str]
 PreferredSessions = list[Session]
@@ -30,22 +30,22 @@ PreferredSessions = list[Session]
 def sticky_value(state: State, ready: ReadyQueues, queue: str, job_id: int) -> str | None:
     """Return the job's value for its queue's sticky key, or None if it has none."""
     row, name = state.tables.job_keys.jobs.get(job_id), ready.sticky.get(queue)
-    subjects = [place.subject for place in row.places] if row is not None else []
+    subjects = [usage.subject for usage in row.places] if row is not None else []
     return next((subject.value for subject in subjects if subject.name == name), None)
 
 
-class Affinity:
+class StickyRouter:
     def __init__(self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues) -> None:
         self._raft = raft
         self._registry = registry
         self._ready = ready
-        self._passed: dict[
+        self._overtaken_since: dict[
             int, int
         ] = {}  # By job id, when the job was first overtaken. Oldest first.
 
     def forget(self) -> None:
         """Forget which jobs were overtaken."""
-        self._passed.clear()
+        self._overtaken_since.clear()
 
     def _preferred_workers(self, lane: LaneKey, job_id: int) -> PreferredSessions:
         """Return the job's workers in order of preference, or an empty list if it has no home."""
@@ -60,87 +60,90 @@ class Affinity:
         """Rearrange the shares so that jobs go to their home workers. The job count stays the
         same."""
         lanes: dict[LaneKey, list[tuple[Session, Job]]] = {}
-        dealt: dict[Session, list[Job]] = {}
+        jobs_by_worker: dict[Session, list[Job]] = {}
         for session, jobs in shares:
             for job in jobs:
                 if (lane := job.spec_row.lane)[0] in self._ready.sticky:
                     lanes.setdefault(lane, []).append((session, job))
                 else:
-                    dealt.setdefault(session, []).append(job)
-        for lane, given in lanes.items():
-            for session, job in self._reassign_lane(lane, given):
-                dealt.setdefault(session, []).append(job)
-                self._passed.pop(job.id, None)
-        return [Share(session, jobs) for session, jobs in dealt.items()]
+                    jobs_by_worker.setdefault(session, []).append(job)
+        for lane, assignments in lanes.items():
+            for session, job in self._reassign_lane(lane, assignments):
+                jobs_by_worker.setdefault(session, []).append(job)
+                self._overtaken_since.pop(job.id, None)
+        return [Share(session, jobs) for session, jobs in jobs_by_worker.items()]
 
     def _reassign_lane(
-        self, lane: LaneKey, given: Sequence[tuple[Session, Job]]
+        self, lane: LaneKey, assignments: Sequence[tuple[Session, Job]]
     ) -> Iterator[tuple[Session, Job]]:
-        """Reassign one lane's jobs. All workers in `given` serve the lane, so every job finds a
-        slot."""
-        slots = [session for session, _ in given]
+        """Reassign one lane's jobs. All workers in `assignments` serve the lane, so every job finds
+        a slot."""
+        slots = [session for session, _ in assignments]
         for session in slots:
             session.credit += 1
-        away: list[tuple[PreferredSessions, Job]] = []
-        for _, job in given:
-            near = self._preferred_workers(lane, job.id)
-            if near and near[0].credit > 0:
-                near[0].credit -= 1
-                yield near[0], job
+        displaced: list[tuple[PreferredSessions, Job]] = []
+        for _, job in assignments:
+            preferred = self._preferred_workers(lane, job.id)
+            if preferred and preferred[0].credit > 0:
+                preferred[0].credit -= 1
+                yield preferred[0], job
             else:
-                away.append((near, job))
-        if away:
-            yield from self._overtake(lane, away)
-        for near, job in away:
+                displaced.append((preferred, job))
+        if displaced:
+            yield from self._overtake(lane, displaced)
+        for preferred, job in displaced:
             while slots[-1].credit <= 0:
                 slots.pop()
-            session = next((each for each in near if each.credit > 0), slots[-1])
+            session = next((each for each in preferred if each.credit > 0), slots[-1])
             session.credit -= 1
             yield session, job
 
     def _overtake(
-        self, lane: LaneKey, away: list[tuple[PreferredSessions, Job]]
+        self, lane: LaneKey, displaced: list[tuple[PreferredSessions, Job]]
     ) -> Iterator[tuple[Session, Job]]:
         """Yield waiting jobs whose home worker (the worker for their key) has a free slot. Each
-        replaces a job in `away`, whose home is full and which goes back to the queue to wait for
-        it.
+        replaces a job in `displaced`, whose home is full and which goes back to the queue to wait
+        for it.
         """
-        now_ms, passed = self._raft.now_ms, self._passed
-        while passed and now_ms - passed[first := next(iter(passed))] > PASSED_KEPT_MS:
-            del passed[first]
-        priority = away[-1][1].spec_row.spec.priority
-        patient = [
-            place
-            for place, (near, job) in enumerate(away)
-            if near
+        now_ms, overtaken_since = self._raft.now_ms, self._overtaken_since
+        while (
+            overtaken_since
+            and now_ms - overtaken_since[first := next(iter(overtaken_since))] > OVERTAKEN_TTL_MS
+        ):
+            del overtaken_since[first]
+        priority = displaced[-1][1].spec_row.spec.priority
+        overtakable = [
+            position
+            for position, (preferred, job) in enumerate(displaced)
+            if preferred
             and job.spec_row.spec.priority == priority
-            and now_ms - passed.get(job.id, now_ms) < OVERTAKE_MS
+            and now_ms - overtaken_since.get(job.id, now_ms) < OVERTAKE_MS
         ]
-        back: list[Job] = []
-        waiting: list[Job] = []
-        ahead_of = 0  # How many of the jobs in `back` were overtaken.
-        for job in self._take_overtakers(lane, patient):
-            near = self._preferred_workers(lane, job.id) if patient else []
-            if near and near[0].credit > 0 and job.spec_row.spec.priority == priority:
-                near[0].credit -= 1
-                waiting.append(away.pop(patient.pop())[1])
-                ahead_of = len(back)
-                yield near[0], job
+        skipped: list[Job] = []
+        overtaken: list[Job] = []
+        overtaken_count = 0  # How many of the jobs in `skipped` were overtaken.
+        for job in self._take_overtakers(lane, overtakable):
+            preferred = self._preferred_workers(lane, job.id) if overtakable else []
+            if preferred and preferred[0].credit > 0 and job.spec_row.spec.priority == priority:
+                preferred[0].credit -= 1
+                overtaken.append(displaced.pop(overtakable.pop())[1])
+                overtaken_count = len(skipped)
+                yield preferred[0], job
             else:
-                back.append(job)
-        for job in (*waiting, *back[:ahead_of]):
-            passed.setdefault(job.id, now_ms)
-        self._requeue([*reversed(waiting), *back])
+                skipped.append(job)
+        for job in (*overtaken, *skipped[:overtaken_count]):
+            overtaken_since.setdefault(job.id, now_ms)
+        self._requeue([*reversed(overtaken), *skipped])
 
-    def _take_overtakers(self, lane: LaneKey, patient: list[int]) -> Iterator[Job]:
+    def _take_overtakers(self, lane: LaneKey, overtakable: list[int]) -> Iterator[Job]:
         """Take further jobs from the lane, as candidates to start ahead of jobs whose home worker
-        is full. Stop when `patient`, the list of jobs that may still be overtaken, is empty.
+        is full. Stop when `overtakable`, the list of jobs that may still be overtaken, is empty.
         """
-        members, _ = self._registry.capacity.serving(*lane)
-        left = min(SEEN_PER_WORKER * members, SEEN_MAX)
-        while patient and left > 0:
-            yield from self._ready.take_keyed(lane, min(left, SEEN_AT_ONCE))
-            left -= SEEN_AT_ONCE
+        members, _ = self._registry.capacity.worker_counts(*lane)
+        scan_budget = min(SCANNED_PER_WORKER * members, SCANNED_MAX)
+        while overtakable and scan_budget > 0:
+            yield from self._ready.take_keyed(lane, min(scan_budget, SCANNED_AT_ONCE))
+            scan_budget -= SCANNED_AT_ONCE
 
     def _requeue(self, jobs: Iterable[Job]) -> None:
         """Return jobs to the queue in reverse order, because each is put at the front."""

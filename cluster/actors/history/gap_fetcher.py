@@ -21,21 +21,21 @@ from cluster.actors.actor import Actor
 from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
 from cluster.history import History, HistoryError
-from cluster.history.transfer.gaps import LogPlace, complete_ranges, total_entries, within
+from cluster.history.transfer.gaps import LogCursor, complete_ranges, overlaps, total_entries
 from cluster.history.transfer.transfer_message import TransferCodec, TransferMessageError
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.fetcher")
 
 RETRY_FIRST_S, RETRY_MAX_S = 1.0, 60.0
-BUSY_S = 1.0
-ASK_S = 15.0
+BUSY_RETRY_S = 1.0
+REQUEST_TIMEOUT_S = 15.0
 ROW_BYTES = 100  # For rate limiting, a row counts as at least this size, even if compressed.
 BUSY_MAX = 120  # After this many "busy" responses in a row, try another member.
 DAMAGED_MAX = 3  # After this many damaged chunks in a row, try another member.
 
 Activity = Literal["complete", "waiting", "fetching", "unavailable"]
-TransferPosition = tuple[LogPlace, int]  # A range: its start position and its last log index.
+TransferRange = tuple[LogCursor, int]  # A range: its start position and its last log index.
 
 
 class PeerRequestError(Exception):
@@ -68,7 +68,7 @@ class Source(Protocol):
     async def held(self, base_url: str) -> MemberHistory: ...
 
     async def fetch_message(
-        self, base_url: str, start: LogPlace, last_index: int, since_ms: int
+        self, base_url: str, start: LogCursor, last_index: int, since_ms: int
     ) -> bytes: ...
 
     async def close(self) -> None:
@@ -97,7 +97,7 @@ class Fetcher(Actor):
         self._retry_s = RETRY_FIRST_S
         self._not_before_s = 0.0
         self._logged_unavailable = False
-        self._known: dict[str, ReportedGaps] = {}
+        self._reported_gaps: dict[str, ReportedGaps] = {}
         self.activity: Activity = "complete" if history.is_complete else "waiting"
         self.source_id = ""  # the member that is being asked
         self.last_error = ""
@@ -112,20 +112,20 @@ class Fetcher(Actor):
     def cluster_id(self) -> str:
         return self._raft.consensus.cluster_id
 
-    def seal(self) -> TransferCodec:
+    def transfer_codec(self) -> TransferCodec:
         """Return the codec that adds and verifies the digest of transferred history chunks."""
         return TransferCodec(self.cluster_id, self._secret)
 
-    async def held_by(self, peer: PeerStatus) -> MemberHistory:
+    async def history_of(self, peer: PeerStatus) -> MemberHistory:
         """Ask a member which history it holds. Raises PeerRequestError. The caller sets the
         timeout."""
         if not (peer.connected and "http" in peer.meta):
             raise PeerRequestError("the member is not connected, so it cannot be reached")
-        held = await self._source.held(api_url(peer.meta))
-        if held.cluster_id != self.cluster_id:
+        member_history = await self._source.held(api_url(peer.meta))
+        if member_history.cluster_id != self.cluster_id:
             raise PeerRequestError("the node at that address is not a member of this cluster")
-        self._known[peer.id] = ReportedGaps(held.gaps, self._members())
-        return held
+        self._reported_gaps[peer.id] = ReportedGaps(member_history.gaps, self._members())
+        return member_history
 
     def known_to_lack(self, member_id: str) -> list[tuple[int, int]]:
         """Return the history gaps that a member last reported, or [] if any member has left since.
@@ -133,26 +133,28 @@ class Fetcher(Actor):
         While no member has left, anything that it fetched later is still available from its
         source.
         """
-        known = self._known.get(member_id)
-        return known.gaps if known is not None and known.members <= self._members() else []
+        reported = self._reported_gaps.get(member_id)
+        return reported.gaps if reported is not None and reported.members <= self._members() else []
 
     def _members(self) -> frozenset[str]:
         return frozenset(peer.id for peer in self._raft.consensus.peers())
 
     def warnings(self) -> list[str]:
         """Return a warning while the history has gaps."""
-        entries = total_entries(self._history.lacks)
+        entries = total_entries(self._history.gaps)
         if not entries:
             return []
-        how = {
+        status_text = {
             "fetching": f"they are being fetched from {self.source_id or 'the other members'}",
             "unavailable": "no reachable member has them",
         }.get(self.activity, "they wait to be fetched from the other members")
         if not self._bytes_per_second:
-            how = "history_fetch_mb_per_second is 0, so they are not fetched"
+            status_text = "history_fetch_mb_per_second is 0, so they are not fetched"
         elif self.last_error and self.activity != "fetching":
-            how += f" (the last attempt failed: {self.last_error})"
-        return [f"this node's history lacks the finished jobs of {entries} log entries; {how}"]
+            status_text += f" (the last attempt failed: {self.last_error})"
+        return [
+            f"this node's history lacks the finished jobs of {entries} log entries; {status_text}"
+        ]
 
     # -- lifecycle -------------------------------------------------------------------------------
 
@@ -172,10 +174,10 @@ class Fetcher(Actor):
         self.tell("check")
 
     async def receive(self, message: Any) -> None:
-        self._cancel_call()
-        if self._history.lacks:
-            await self._history.exchange.forget_expired(self._history.retention_cutoff_ms())
-        if not self._history.lacks:
+        self._cancel_timer()
+        if self._history.gaps:
+            await self._history.exchange.drop_expired_gaps(self._history.retention_cutoff_ms())
+        if not self._history.gaps:
             self.activity = "complete"
             return
         if self.activity == "complete" or not self._bytes_per_second:
@@ -184,7 +186,7 @@ class Fetcher(Actor):
             return
         # A node catches up with the log before it fetches old history.
         progress = not self._raft.caught_up or await self._round()
-        if self._history.lacks:
+        if self._history.gaps:
             self._retry_s = RETRY_FIRST_S if progress else min(2 * self._retry_s, RETRY_MAX_S)
             self._call_in(self._retry_s, self.wake)
             return
@@ -196,7 +198,7 @@ class Fetcher(Actor):
 
     async def _round(self) -> bool:
         """Ask every member once, followers first. Return True if anything was fetched."""
-        peers = sorted(self._raft.consensus.peers(), key=self._leads)
+        peers = sorted(self._raft.consensus.peers(), key=self._is_leader)
         fetched = answered = 0
         for peer in peers:
             if not (peer.connected and "http" in peer.meta):
@@ -211,43 +213,47 @@ class Fetcher(Actor):
                 log.info("the job history could not be fetched from %s", self.last_error)
             finally:
                 self.source_id = ""
-            if not self._history.lacks:
+            if not self._history.gaps:
                 break
         self.activity = "waiting"
-        if answered == len(peers) and self._history.lacks:
+        if answered == len(peers) and self._history.gaps:
             self.activity = "unavailable"
             self._log_unavailable()
         return bool(fetched)
 
-    def _leads(self, peer: PeerStatus) -> bool:
+    def _is_leader(self, peer: PeerStatus) -> bool:
         return peer.id == self._raft.leader_id
 
     async def _fetch_from(self, peer: PeerStatus) -> int:
         """Fetch all missing history that one member holds. Return the number of chunks."""
-        async with asyncio.timeout(ASK_S):
-            held = await self.held_by(peer)
-        base_url, messages = api_url(peer.meta), 0
-        for start, last_index in self._fetchable_ranges(held):
-            messages += await self._fetch_range(base_url, start, last_index)
-        return messages
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            member_history = await self.history_of(peer)
+        base_url, chunk_count = api_url(peer.meta), 0
+        for start, last_index in self._fetchable_ranges(member_history):
+            chunk_count += await self._fetch_range(base_url, start, last_index)
+        return chunk_count
 
-    def _fetchable_ranges(self, held: MemberHistory) -> Sequence[TransferPosition]:
-        stretches = list(complete_ranges(held.complete_to, held.gaps))
-        return [where for gap in self._history.lacks for where in within(gap, stretches)]
+    def _fetchable_ranges(self, member_history: MemberHistory) -> Sequence[TransferRange]:
+        ranges = list(complete_ranges(member_history.complete_to, member_history.gaps))
+        return [fetch_range for gap in self._history.gaps for fetch_range in overlaps(gap, ranges)]
 
-    async def _fetch_range(self, base_url: str, start: LogPlace, last_index: int) -> int:
+    async def _fetch_range(self, base_url: str, start: LogCursor, last_index: int) -> int:
         """Fetch one contiguous range chunk by chunk. Return the number of chunks."""
-        messages = damaged = busy = 0
+        chunk_count = damaged = busy = 0
         since_ms = self._history.retention_cutoff_ms()
         self.activity = "fetching"
         while start.entry <= last_index:
-            await self._pause()
+            await self._wait_for_rate_limit()
             try:
-                async with asyncio.timeout(ASK_S):
-                    sealed = await self._source.fetch_message(base_url, start, last_index, since_ms)
-                taken = await self._history.exchange.take(self.seal(), start, sealed)
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    message = await self._source.fetch_message(
+                        base_url, start, last_index, since_ms
+                    )
+                stored = await self._history.exchange.store_message(
+                    self.transfer_codec(), start, message
+                )
             except PeerBusyError as error:
-                self._spend(BUSY_S)
+                self._charge_rate_limit(BUSY_RETRY_S)
                 busy += 1
                 if busy == BUSY_MAX:
                     raise PeerRequestError(str(error)) from error
@@ -258,21 +264,23 @@ class Fetcher(Actor):
                 if damaged == DAMAGED_MAX:
                     raise
                 continue
-            messages, damaged, busy = messages + 1, 0, 0
+            chunk_count, damaged, busy = chunk_count + 1, 0, 0
             self.counts["pieces_fetched"] += 1
-            self._spend(max(len(sealed), taken.rows * ROW_BYTES) / self._bytes_per_second)
-            start = taken.end
-        return messages
+            self._charge_rate_limit(
+                max(len(message), stored.rows * ROW_BYTES) / self._bytes_per_second
+            )
+            start = stored.end
+        return chunk_count
 
     # -- pace ------------------------------------------------------------------------------------
 
-    async def _pause(self) -> None:
+    async def _wait_for_rate_limit(self) -> None:
         """Wait until the rate limit allows the next request."""
         wait_s = self._not_before_s - asyncio.get_running_loop().time()
         if wait_s > 0:
             await asyncio.sleep(wait_s)
 
-    def _spend(self, seconds: float) -> None:
+    def _charge_rate_limit(self, seconds: float) -> None:
         now_s = asyncio.get_running_loop().time()
         self._not_before_s = max(self._not_before_s, now_s) + seconds
 
@@ -286,11 +294,9 @@ class Fetcher(Actor):
         if self._logged_unavailable:
             return
         self._logged_unavailable = True
-        stretches = ", ".join(
-            f"{gap.first_index} to {gap.last_index}" for gap in self._history.lacks
-        )
+        ranges = ", ".join(f"{gap.first_index} to {gap.last_index}" for gap in self._history.gaps)
         log.warning(
             "no member has the finished jobs of log entries %s, so they are missing from the "
             "history",
-            stretches,
+            ranges,
         )

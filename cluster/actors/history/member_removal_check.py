@@ -16,7 +16,7 @@ from cluster.history.transfer.fsynced_history_range import durable_range
 from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from cluster.raft_state import RaftState
 
-ASK_S = 1.0
+REQUEST_TIMEOUT_S = 1.0
 SHOWN_MAX = 3
 
 IndexRanges = list[tuple[int, int]]
@@ -26,16 +26,16 @@ class HistoryAtRisk(NamedTuple):
     """The ranges of log entries (first, last) whose finished jobs would be lost with a member.
     `answers` is True if the member is reachable, so that the others can still fetch them."""
 
-    stretches: IndexRanges
+    ranges: IndexRanges
     answers: bool
 
     @property
     def entries(self) -> int:
-        return sum(last - first + 1 for first, last in self.stretches)
+        return sum(last - first + 1 for first, last in self.ranges)
 
     def __str__(self) -> str:
-        shown = ", ".join(f"{first} to {last}" for first, last in self.stretches[:SHOWN_MAX])
-        more = len(self.stretches) - SHOWN_MAX
+        shown = ", ".join(f"{first} to {last}" for first, last in self.ranges[:SHOWN_MAX])
+        more = len(self.ranges) - SHOWN_MAX
         return f"log entries {shown}" + (f" and {more} more ranges" if more > 0 else "")
 
 
@@ -60,40 +60,47 @@ class RemovalCheck:
             return None  # Not a member.
         if leaving is not None and leaving.standing == "joining":
             return None  # A joining node has not fetched any history yet.
-        own = await self._local_history(index)
-        left: IndexRanges = [(1, index)]
+        local_history = await self._local_history(index)
+        at_risk: IndexRanges = [(1, index)]
         if leaving is not None:
-            left = subtract_ranges(left, _has(own))
-        if left:
-            for held in await asyncio.gather(*map(self._ask, peers.values())):
-                left = subtract_ranges(left, _has(held) if held is not None else ())
-        if not left:
+            at_risk = subtract_ranges(at_risk, _complete_ranges_of(local_history))
+        if at_risk:
+            for member_history in await asyncio.gather(
+                *map(self._fetch_member_history, peers.values())
+            ):
+                at_risk = subtract_ranges(
+                    at_risk,
+                    _complete_ranges_of(member_history) if member_history is not None else (),
+                )
+        if not at_risk:
             return None
-        theirs = own if leaving is None else await self._ask(leaving)
-        answers = theirs is not None
-        if theirs is not None:
-            lacks = subtract_ranges([(1, index)], _has(theirs))
+        leaving_history = (
+            local_history if leaving is None else await self._fetch_member_history(leaving)
+        )
+        is_reachable = leaving_history is not None
+        if leaving_history is not None:
+            leaving_gaps = subtract_ranges([(1, index)], _complete_ranges_of(leaving_history))
         else:
-            lacks = self._fetcher.known_to_lack(member_id)
-        left = subtract_ranges(left, lacks)
-        return HistoryAtRisk(left, answers) if left else None
+            leaving_gaps = self._fetcher.known_to_lack(member_id)
+        at_risk = subtract_ranges(at_risk, leaving_gaps)
+        return HistoryAtRisk(at_risk, is_reachable) if at_risk else None
 
     async def _local_history(self, index: int) -> MemberHistory:
         try:
-            held = await durable_range(self._history, index)
+            durable = await durable_range(self._history, index)
         except HistoryError:
             return MemberHistory(self._fetcher.cluster_id, 0, [])
         return MemberHistory(
-            self._fetcher.cluster_id, held.complete_to, [gap.entries for gap in held.gaps]
+            self._fetcher.cluster_id, durable.complete_to, [gap.entries for gap in durable.gaps]
         )
 
-    async def _ask(self, peer: PeerStatus) -> MemberHistory | None:
+    async def _fetch_member_history(self, peer: PeerStatus) -> MemberHistory | None:
         try:
-            async with asyncio.timeout(ASK_S):
-                return await self._fetcher.held_by(peer)
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                return await self._fetcher.history_of(peer)
         except (PeerRequestError, TimeoutError):
             return None
 
 
-def _has(held: MemberHistory) -> IndexRanges:
-    return list(complete_ranges(held.complete_to, held.gaps))
+def _complete_ranges_of(member_history: MemberHistory) -> IndexRanges:
+    return list(complete_ranges(member_history.complete_to, member_history.gaps))

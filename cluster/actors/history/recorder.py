@@ -20,7 +20,7 @@ from cluster.history.schedule_runs import SEQ_BITS
 from cluster.machine import views
 from cluster.machine.cells import own_cell
 from cluster.machine.effects import Effects
-from cluster.machine.schedules.recent_history import LAUNCHES
+from cluster.machine.schedules.recent_history import LAUNCH_KINDS
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.splits import splits
 from cluster.machine.state import State
@@ -28,7 +28,7 @@ from cluster.raft_state import RaftState
 
 WORKER_COUNT_INTERVAL_S = 60.0  # Worker changes within this time are recorded as one sample.
 # For this long, a new cell repeats the erasure at each start. It reads the whole history.
-COPY_ERASED_MS = 86_400_000
+REPEAT_ERASURE_MS = 86_400_000
 
 
 class HistoryRecorder:
@@ -39,10 +39,10 @@ class HistoryRecorder:
         self._history = history
         # The time of a restored snapshot, until the history knows of it.
         self._restored_ms: int | None = None
-        self._audited = 0  # The last audit entry that was checked for a tenant deletion.
+        self._last_audit_number = 0  # The last audit entry that was checked for a tenant deletion.
         self._splits: set[int] = set()  # The splits whose other side is being erased.
-        self._counts_workers = False  # Whether a count is scheduled.
-        self._erasing: set[asyncio.Task[None]] = set()
+        self._is_count_scheduled = False  # Whether a count is scheduled.
+        self._erase_tasks: set[asyncio.Task[None]] = set()
         raft.on_effects(self._on_effects)
         raft.on_restored(self._on_restored)
         raft.before_truncation(self._before_truncation)
@@ -68,29 +68,29 @@ class HistoryRecorder:
     def _erase_tenants(self, index: int) -> None:
         """Erase the history of tenants that were deleted since the last check."""
         audit = views.audit(self._raft.state)
-        for entry in audit.after(self._audited):
+        for entry in audit.after(self._last_audit_number):
             if tenant := entry.deleted_tenant:
                 self._erase_soon(index, (tenant,), entry.at_ms)
-        self._audited = next((entry.number for entry in audit.newest(0, 1)), 0)
+        self._last_audit_number = next((entry.number for entry in audit.newest(0, 1)), 0)
 
     def _erase_split(self, index: int) -> None:
         """Erase the other side of each split that has ended. Until then, this node's history may be
         the only copy."""
         state = self._raft.state
-        for row in splits(state).cut():
+        for row in splits(state).handed_over():
             if row.number not in self._splits and row.stage == "done":
                 self._splits.add(row.number)
                 if row.cell != own_cell(state):
                     self._erase_soon(index, row.tenants, row.cut_ms)
-                elif state.now_ms < row.cut_ms + COPY_ERASED_MS:
+                elif state.now_ms < row.cut_ms + REPEAT_ERASURE_MS:
                     self._history.keep_only(row.tenants, row.cut_ms)
 
     def _erase_soon(self, index: int, tenants: Sequence[str], until_ms: int) -> None:
         for tenant in tenants:
             self._history.hide(index, tenant, until_ms)
         task = asyncio.create_task(self._erase(index, tenants, until_ms))
-        self._erasing.add(task)
-        task.add_done_callback(self._erasing.discard)
+        self._erase_tasks.add(task)
+        task.add_done_callback(self._erase_tasks.discard)
 
     async def _erase(self, index: int, tenants: Sequence[str], until_ms: int) -> None:
         with suppress(HistoryError):  # The history is closed or unwritable. The next start retries.
@@ -106,7 +106,7 @@ class HistoryRecorder:
             # Any entries since the snapshot were not for the state machine.
             self._skip_to(index - 1)
         if effects.functions_ended:  # Add these first, because they are written with their jobs.
-            self._history.functions.add(effects.functions_ended, self._raft.state.now_ms)
+            self._history.step_journals.add(effects.functions_ended, self._raft.state.now_ms)
         for log_index, finished in rows_of_entry(effects, index):
             self._history.add(log_index, finished)
         if effects.schedule_events:
@@ -120,24 +120,24 @@ class HistoryRecorder:
 
     def count_workers_soon(self) -> None:
         """Schedule a count of the workers. The delay groups workers that join or leave together."""
-        if not self._counts_workers:
-            self._counts_workers = True
+        if not self._is_count_scheduled:
+            self._is_count_scheduled = True
             asyncio.get_running_loop().call_later(WORKER_COUNT_INTERVAL_S, self._count_workers)
 
     def _count_workers(self) -> None:
-        self._counts_workers = False
+        self._is_count_scheduled = False
         state = self._raft.state
-        self._history.worker_counts.add(state.now_ms, state.tables.workers.force.by_queues())
+        self._history.worker_counts.add(state.now_ms, state.tables.workers.totals.by_queues())
 
     def _record_events(self, reported: list[tuple[str, ScheduleEvent]], index: int) -> None:
         """Record schedule events. Launches are skipped, because the jobs themselves record them."""
         events = [
             PastEvent(
-                index << SEQ_BITS | place, schedule_id, event.at_ms, event.kind, event.nominal_ms,
-                event.last_ms, event.count, event.reason, event.job_id,
+                index << SEQ_BITS | position, schedule_id, event.at_ms, event.kind,
+                event.nominal_ms, event.last_ms, event.count, event.reason, event.job_id,
             )
-            for place, (schedule_id, event) in enumerate(reported)
-            if event.kind not in LAUNCHES
+            for position, (schedule_id, event) in enumerate(reported)
+            if event.kind not in LAUNCH_KINDS
         ]  # fmt: skip
         if events:
             self._history.add_schedule_events(index, events)

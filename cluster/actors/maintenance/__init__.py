@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from cluster.actors.maintenance.backup_scheduler import BackupScheduler
-    from cluster.backup.node_interface import Source
+    from cluster.backup.node_interface import BackupSource
     from cluster.clock import Clock
     from cluster.raft_state import RaftState
     from cluster.settings import Settings
 
 
 def backup_scheduler_of(
-    raft: RaftState, source: Source, settings: Settings, clock: Clock
+    raft: RaftState, source: BackupSource, settings: Settings, clock: Clock
 ) -> BackupScheduler | None:
     """Return the backup scheduler, or None if no backup folder is configured."""
     if settings.backup_folder is None:

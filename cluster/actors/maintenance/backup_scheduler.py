@@ -24,14 +24,14 @@ from cluster.backup.layout_and_retention import (
     BackupFolder,
     FolderOwner,
     IndexRanges,
-    MarkedFolder,
+    OwnedFolder,
     decode_owner,
     encode_owner,
     ownership_refusal,
 )
-from cluster.backup.log_archive import KeptLog, last_kept
-from cluster.backup.node_interface import Source
-from cluster.backup.object_store import Copies, Store, reason
+from cluster.backup.log_archive import LogArchiveWriter, last_archived
+from cluster.backup.node_interface import BackupSource
+from cluster.backup.object_store import BackupUploader, Store, describe_error
 from cluster.backup.take_backup import take, write_file
 from cluster.backup.writable_check import describe_with_fix
 from cluster.clock import Clock
@@ -49,8 +49,8 @@ FLUSH_S = 1.0
 CHECK_INTERVAL_S = 2.0
 RETRY_S = 60.0
 STOP_S = 3.0  # The time allowed at shutdown for archiving the remaining entries.
-SILENT_S = 30.0  # A folder that has not responded for this long counts as hung.
-SENDING_S = 3_600.0  # An upload to the store that takes longer counts as late.
+FOLDER_HUNG_S = 30.0  # A folder that has not responded for this long counts as hung.
+UPLOAD_LATE_S = 3_600.0  # An upload to the store that takes longer counts as late.
 WAITING_BYTES_MAX = 64 << 20  # Log entries buffered while the folder is unwritable.
 
 Entry = tuple[int, int, bytes]
@@ -86,7 +86,9 @@ class BackupScheduler(Actor):
 
     name = "keeper"
 
-    def __init__(self, raft: RaftState, source: Source, policy: BackupPolicy, clock: Clock) -> None:
+    def __init__(
+        self, raft: RaftState, source: BackupSource, policy: BackupPolicy, clock: Clock
+    ) -> None:
         super().__init__()
         self._raft = raft
         self._source = source
@@ -94,24 +96,24 @@ class BackupScheduler(Actor):
         self._clock = clock
         self._entries: list[Entry] = []
         self._entries_bytes = 0
-        self._place: BackupFolder | None = None
-        self._log: KeptLog | None = None
-        self._copies: Copies | None = None
+        self._folder: BackupFolder | None = None
+        self._log_archive: LogArchiveWriter | None = None
+        self._copies: BackupUploader | None = None
         self._is_connected = False  # Whether the connection to the store is usable.
-        self._sending: asyncio.Task[None] | None = None
-        self._sending_ms = 0  # When the current upload began.
-        self._troubles = OngoingProblems(clock.monotonic_ms, lambda why: log.error("%s", why))
+        self._upload_task: asyncio.Task[None] | None = None
+        self._upload_started_ms = 0  # When the current upload began.
+        self._problems = OngoingProblems(clock.monotonic_ms, lambda why: log.error("%s", why))
         self._began_ms = clock.monotonic_ms()
-        self._moved_ms = self._began_ms  # When the folder last responded.
+        self._folder_responded_ms = self._began_ms  # When the folder last responded.
         self._has_listed = False  # Whether listing the full backups was attempted.
         # Until set, entries may be replays that an earlier process archived.
         self._has_archived = False
         self._gap_at = 0  # The last entry that is missing from the archived log.
         self._digest_before = raft.state.digest  # The digest before the first buffered entry.
-        self._check_at = self._send_at = self._not_before = self._follow_at = 0.0
-        self._claims = {"folder": Claim(raft), "store": Claim(raft)}
+        self._check_at = self._upload_at = self._retry_at = self._follower_check_at = 0.0
+        self._claims = {"folder": DestinationClaim(raft), "store": DestinationClaim(raft)}
         self._is_ours = False  # Whether the folder belongs to this cluster.
-        self._asked_at = 0.0  # When the store was first contacted.
+        self._store_contacted_at = 0.0  # When the store was first contacted.
         self.counts = dict.fromkeys(
             (
                 "backups_written",
@@ -125,7 +127,7 @@ class BackupScheduler(Actor):
         self.newest_index = 0
         self.newest_ms = 0
         if policy.keeps_log:
-            raft.on_entry(self._note)
+            raft.on_entry(self._buffer_entry)
             raft.on_restored(self._start_from_snapshot)
 
     def _start_from_snapshot(self, state: State) -> None:
@@ -134,7 +136,7 @@ class BackupScheduler(Actor):
         if not self._entries and not self._has_archived:
             self._digest_before = state.digest
 
-    def _note(self, index: int, digest: int, entry: bytes) -> None:
+    def _buffer_entry(self, index: int, digest: int, entry: bytes) -> None:
         self._entries.append((index, digest, entry))
         self._entries_bytes += len(entry)
         if self._entries_bytes > WAITING_BYTES_MAX:
@@ -166,21 +168,21 @@ class BackupScheduler(Actor):
 
     def _failing_s(self) -> float:
         """Return how long the longest-lasting backup problem has existed."""
-        return max(self._troubles.longest_s(), *(late_s for late_s, _ in self._lateness()))
+        return max(self._problems.longest_s(), *(late_s for late_s, _ in self._lateness()))
 
     def warnings(self) -> list[str]:
         """Return the current warnings for operators."""
         late = [sentence for late_s, sentence in self._lateness() if late_s > 0]
-        return self._troubles.sentences() or late  # An error already explains the lateness.
+        return self._problems.reasons() or late  # An error already explains the lateness.
 
     def _lateness(self) -> list[tuple[float, str]]:
         """Return (seconds late, warning) for each activity that can stall without an error."""
         policy, age_s = self._policy, self._age_s()
-        silent_s = self._since_s(self._moved_ms)
-        sending_s = self._since_s(self._sending_ms) if self._is_sending() else 0.0
+        silent_s = self._since_s(self._folder_responded_ms)
+        sending_s = self._since_s(self._upload_started_ms) if self._is_uploading() else 0.0
         return [
             (
-                silent_s if silent_s > SILENT_S else 0.0,
+                silent_s if silent_s > FOLDER_HUNG_S else 0.0,
                 f"{policy.folder} has not answered for {silent_s:.0f} s, so no backups "
                 "are being written: check the mount that it is on",
             ),
@@ -190,7 +192,7 @@ class BackupScheduler(Actor):
                 f"{policy.every_s:.0f} s: see the leader's log for the reason",
             ),
             (
-                max(0.0, sending_s - max(SENDING_S, 2 * policy.store_every_s)),
+                max(0.0, sending_s - max(UPLOAD_LATE_S, 2 * policy.store_every_s)),
                 f"an upload to {without_credentials(policy.store)} has been running for "
                 f"{sending_s:.0f} s without finishing: check whether the store responds",
             ),
@@ -204,13 +206,13 @@ class BackupScheduler(Actor):
     async def receive(self, message: Any) -> None:
         """Run the backup loop forever. The actor receives only one message."""
         while True:
-            await self.turn()
+            await self.run_once()
             await asyncio.sleep(FLUSH_S)
 
-    async def turn(self) -> None:
+    async def run_once(self) -> None:
         """Do whatever is due: archive the log, start an upload, or write a full backup."""
-        self._moved_ms = self._clock.monotonic_ms()
-        if self._place is not None and self._is_superseded(self._place):
+        self._folder_responded_ms = self._clock.monotonic_ms()
+        if self._folder is not None and self._is_superseded(self._folder):
             await self._leave_folder()
         if generation_of(self._raft.state.epoch) < generation_of(self._raft.consensus.term):
             return  # The owner mark would name the previous generation's members.
@@ -220,26 +222,26 @@ class BackupScheduler(Actor):
         is_check_due = loop.time() >= self._check_at
         if is_check_due:
             self._check_at = loop.time() + CHECK_INTERVAL_S
-            self._is_ours = await self._claimed(backup_folder, loop.time())
+            self._is_ours = await self._claim_folder(backup_folder, loop.time())
         if not self._is_ours:
             return
         if self._entries:
             await self._flush(backup_folder)
-        if self._policy.store and loop.time() >= self._send_at:
-            if not self._is_sending():  # Upload in the background, so that archiving continues.
-                self._sending = asyncio.create_task(self._send(backup_folder))
-                self._sending_ms = self._clock.monotonic_ms()
-                self._asked_at = self._asked_at or loop.time()
-            self._send_at = loop.time() + self._policy.store_every_s
+        if self._policy.store and loop.time() >= self._upload_at:
+            if not self._is_uploading():  # Upload in the background, so that archiving continues.
+                self._upload_task = asyncio.create_task(self._upload(backup_folder))
+                self._upload_started_ms = self._clock.monotonic_ms()
+                self._store_contacted_at = self._store_contacted_at or loop.time()
+            self._upload_at = loop.time() + self._policy.store_every_s
         if is_check_due and await self._back_up_if_due(backup_folder, loop.time()):
-            self._send_at = 0.0
+            self._upload_at = 0.0
 
-    def _is_sending(self) -> bool:
-        return self._sending is not None and not self._sending.done()
+    def _is_uploading(self) -> bool:
+        return self._upload_task is not None and not self._upload_task.done()
 
     async def on_stop(self) -> None:
-        if self._sending is not None:
-            self._sending.cancel()
+        if self._upload_task is not None:
+            self._upload_task.cancel()
         try:
             async with asyncio.timeout(STOP_S):
                 await self._finish_log()
@@ -256,16 +258,16 @@ class BackupScheduler(Actor):
         backup_folder = self._backup_folder()
         if self._entries and self._is_ours and backup_folder is not None:
             await self._flush(backup_folder)
-        if self._log is not None:
-            kept, self._log = self._log, None
-            await run_in_daemon_thread(kept.close)
+        if self._log_archive is not None:
+            log_archive, self._log_archive = self._log_archive, None
+            await run_in_daemon_thread(log_archive.close)
 
     # -- whose folder it is -----------------------------------------------------------------
 
     def _backup_folder(self) -> BackupFolder | None:
-        if self._place is None and self._raft.consensus.cluster_id:
-            self._place = BackupFolder(self._policy.folder, backup_name(self._raft.consensus))
-        return self._place
+        if self._folder is None and self._raft.consensus.cluster_id:
+            self._folder = BackupFolder(self._policy.folder, backup_name(self._raft.consensus))
+        return self._folder
 
     def _is_superseded(self, backup_folder: BackupFolder) -> bool:
         """Return whether a failover has started a new generation, which has another folder."""
@@ -273,31 +275,38 @@ class BackupScheduler(Actor):
 
     async def _leave_folder(self) -> None:
         """Start afresh in the new generation's folder. The leader writes a full backup at once."""
-        if self._sending is not None:
-            self._sending.cancel()
-        kept, self._log, self._place, self._copies = self._log, None, None, None
-        self._claims = {name: Claim(self._raft) for name in self._claims}
+        if self._upload_task is not None:
+            self._upload_task.cancel()
+        log_archive, self._log_archive, self._folder, self._copies = (
+            self._log_archive,
+            None,
+            None,
+            None,
+        )
+        self._claims = {name: DestinationClaim(self._raft) for name in self._claims}
         self._is_ours = False
-        self._check_at = self._send_at = self._not_before = self._follow_at = self._asked_at = 0.0
+        self._check_at = self._upload_at = self._retry_at = self._follower_check_at = (
+            self._store_contacted_at
+        ) = 0.0
         self.newest_index = self.newest_ms = self._gap_at = 0
-        if kept is not None:
+        if log_archive is not None:
             with contextlib.suppress(OSError):
-                await run_in_daemon_thread(kept.close)
+                await run_in_daemon_thread(log_archive.close)
 
-    async def _claimed(self, backup_folder: BackupFolder, now_s: float) -> bool:
+    async def _claim_folder(self, backup_folder: BackupFolder, now_s: float) -> bool:
         try:
             is_ours = await self._claim("folder", backup_folder)
         except (BackupError, OSError) as error:
             self._has_listed = True
-            if self._raft.is_leader and now_s >= self._not_before:
+            if self._raft.is_leader and now_s >= self._retry_at:
                 self._count_failure(now_s)
-            self._troubles.record(
+            self._problems.record(
                 "place",
                 "neither backups nor the log archive can be written: "
                 f"{self._describe_error(error)}",
             )
             return False
-        self._troubles.resolve("place")
+        self._problems.resolve("place")
         return is_ours
 
     def _describe_error(self, error: BackupError | OSError) -> str:
@@ -305,19 +314,19 @@ class BackupScheduler(Actor):
             return f"{self._policy.folder}: {describe_with_fix(error)}"
         return str(error)
 
-    async def _claim(self, what: str, place: MarkedFolder) -> bool:
-        claim = self._claims[what]
-        is_ours = await claim.verify(place)
+    async def _claim(self, destination_kind: str, destination: OwnedFolder) -> bool:
+        claim = self._claims[destination_kind]
+        is_ours = await claim.verify(destination)
         if claim.refusal:
-            self._troubles.record(
-                what,
-                f"{place.location} has backups of another cluster with the same id, whose "
+            self._problems.record(
+                destination_kind,
+                f"{destination.location} has backups of another cluster with the same id, whose "
                 "data this "
                 f"cluster does not have: {claim.refusal}. No backups are written or removed there "
                 "until you move those away; see docs/run/backup.md",
             )
         elif is_ours:
-            self._troubles.resolve(what)
+            self._problems.resolve(destination_kind)
         return is_ours
 
     # -- the log ---------------------------------------------------------------------------------
@@ -325,16 +334,16 @@ class BackupScheduler(Actor):
     async def _flush(self, backup_folder: BackupFolder) -> None:
         if self._is_superseded(backup_folder):
             return
-        if self._log is None:
-            self._log = KeptLog(backup_folder.folder)
+        if self._log_archive is None:
+            self._log_archive = LogArchiveWriter(backup_folder.folder)
         entries = self._entries
         self._entries, self._entries_bytes = [], 0
         try:
             if not self._has_archived:
                 await self._detect_gap(backup_folder, entries[0][0])
-            await run_in_daemon_thread(partial(self._log.append, entries))
+            await run_in_daemon_thread(partial(self._log_archive.append, entries))
         except OSError as error:
-            self._troubles.record(
+            self._problems.record(
                 "log",
                 "the log cannot be archived for point-in-time restore: "
                 f"{self._describe_error(error)}",
@@ -342,7 +351,7 @@ class BackupScheduler(Actor):
             self._entries[:0] = entries
             self._entries_bytes = sum(len(entry) for _, _, entry in self._entries)
             return
-        self._troubles.resolve("log")
+        self._problems.resolve("log")
         self._has_archived = True
         self.counts["log_entries_kept"] += len(entries)
 
@@ -352,7 +361,7 @@ class BackupScheduler(Actor):
         If all nodes crashed at once, the snapshot may be ahead of the archive. Digests are compared
         as well as indexes, because not every Raft entry changes the state.
         """
-        index, digest = await run_in_daemon_thread(partial(last_kept, backup_folder.folder))
+        index, digest = await run_in_daemon_thread(partial(last_archived, backup_folder.folder))
         if 0 < index < first - 1 and digest != self._digest_before:
             self._gap_at = first - 1
 
@@ -362,25 +371,27 @@ class BackupScheduler(Actor):
         """On the leader, write a full backup if one is due, and return whether it was written.
         Followers only refresh the backup age that they report."""
         leads = self._raft.is_leader
-        if now_s < (self._not_before if leads else self._follow_at) or self._awaits_store_listing(
-            now_s
-        ):
+        if now_s < (
+            self._retry_at if leads else self._follower_check_at
+        ) or self._awaits_store_listing(now_s):
             return False
-        self._follow_at = now_s + RETRY_S
+        self._follower_check_at = now_s + RETRY_S
         try:
             newest = await self._newest(backup_folder)
             self._has_listed = True
             if newest[1]:
                 self.newest_index, self.newest_ms = newest
-            if await self._is_enough(backup_folder, *newest):  # another node may have written it
-                self._troubles.resolve("backup")
+            if await self._can_backup_wait(
+                backup_folder, *newest
+            ):  # another node may have written it
+                self._problems.resolve("backup")
                 return False
             if not leads or self._is_superseded(backup_folder):
                 return False
             await self._run_while_archiving(backup_folder, self._back_up(backup_folder))
         except (BackupError, OSError) as error:
             self._count_failure(now_s)
-            self._troubles.record(
+            self._problems.record(
                 "backup", f"the full backup could not be written: {self._describe_error(error)}"
             )
             return False
@@ -392,16 +403,21 @@ class BackupScheduler(Actor):
         A backup dated in the future came from a wrong clock. It counts only if no entry was applied
         since.
         """
-        found = [
+        backups = [
             (full.index, full.created_ms)
             for full in await run_in_daemon_thread(backup_folder.full_backups)
         ]
         if self._copies is not None:
-            found.append(self._copies.newest)
+            backups.append(self._copies.newest)
         now_ms, applied = self._clock.now_ms(), self._raft.applied_index
-        return max((one for one in found if one[1] <= now_ms or one[0] >= applied), default=(0, 0))
+        return max(
+            (backup for backup in backups if backup[1] <= now_ms or backup[0] >= applied),
+            default=(0, 0),
+        )
 
-    async def _is_enough(self, backup_folder: BackupFolder, index: int, created_ms: int) -> bool:
+    async def _can_backup_wait(
+        self, backup_folder: BackupFolder, index: int, created_ms: int
+    ) -> bool:
         """Return whether the next full backup can wait. It cannot if the archived log has a later
         gap.
 
@@ -411,36 +427,46 @@ class BackupScheduler(Actor):
         """
         policy = self._policy
         every_ms, age_ms = policy.every_s * 1000, self._clock.now_ms() - created_ms
-        is_young = age_ms < every_ms
+        is_recent = age_ms < every_ms
         if index < self._gap_at or not (index and policy.with_history and self._raft.is_leader):
-            return is_young and index >= self._gap_at
-        has = await run_in_daemon_thread(partial(self._held_in, backup_folder, index, created_ms))
-        own = [*complete_ranges(index, self._source.history.missing_ranges(index))]
-        if has is None or is_young:
-            return is_young and not (has is not None and subtract_ranges(own, has))
-        return policy.keeps_log and age_ms < 2 * every_ms and bool(subtract_ranges(has, own))
+            return is_recent and index >= self._gap_at
+        backup_ranges = await run_in_daemon_thread(
+            partial(self._history_ranges_in, backup_folder, index, created_ms)
+        )
+        local_ranges = [*complete_ranges(index, self._source.history.missing_ranges(index))]
+        if backup_ranges is None or is_recent:
+            return is_recent and not (
+                backup_ranges is not None and subtract_ranges(local_ranges, backup_ranges)
+            )
+        return (
+            policy.keeps_log
+            and age_ms < 2 * every_ms
+            and bool(subtract_ranges(backup_ranges, local_ranges))
+        )
 
-    def _held_in(
+    def _history_ranges_in(
         self, backup_folder: BackupFolder, index: int, created_ms: int
     ) -> IndexRanges | None:
         """Return the log ranges whose finished jobs a full backup contains, or None if unknown."""
         path = backup_folder.path_for(index, created_ms)
         if path.exists():
-            return backup_folder.holdings.of(path.name)
+            return backup_folder.history_ranges.of(path.name)
         try:
-            return None if self._copies is None else self._copies.holdings.of(path.name)
-        except Exception:  # Storage libraries raise their own exceptions. `_send` reports them.
+            return None if self._copies is None else self._copies.history_ranges.of(path.name)
+        except Exception:  # Storage libraries raise their own exceptions. `_upload` reports them.
             return None
 
     def _awaits_store_listing(self, now_s: float) -> bool:
         """Return whether to wait for the store's list of backups, which may be newer than the local
         folder's. The wait is limited to RETRY_S."""
         has_listing = self._copies is not None and self._copies.is_listed
-        return self._is_sending() and not has_listing and now_s - self._asked_at < RETRY_S
+        return (
+            self._is_uploading() and not has_listing and now_s - self._store_contacted_at < RETRY_S
+        )
 
     def _count_failure(self, now_s: float) -> None:
         self.counts["backups_failed"] += 1
-        self._not_before = now_s + RETRY_S
+        self._retry_at = now_s + RETRY_S
 
     async def _run_while_archiving(
         self, backup_folder: BackupFolder, work: Coroutine[Any, Any, None]
@@ -449,7 +475,7 @@ class BackupScheduler(Actor):
         task = asyncio.create_task(work)
         try:
             while not (await asyncio.wait((task,), timeout=FLUSH_S))[0]:
-                self._moved_ms = self._clock.monotonic_ms()
+                self._folder_responded_ms = self._clock.monotonic_ms()
                 if self._entries:
                     await self._flush(backup_folder)
             task.result()
@@ -459,25 +485,27 @@ class BackupScheduler(Actor):
     async def _back_up(self, backup_folder: BackupFolder) -> None:
         now_ms, policy = self._clock.now_ms(), self._policy
         await run_in_daemon_thread(backup_folder.prepare)
-        taken = await take(self._source, self._raft.state, now_ms, with_history=policy.with_history)
-        index = taken.manifest.index
+        backup = await take(
+            self._source, self._raft.state, now_ms, with_history=policy.with_history
+        )
+        index = backup.manifest.index
         await run_in_daemon_thread(
-            partial(write_file, taken, backup_folder.path_for(index, now_ms))
+            partial(write_file, backup, backup_folder.path_for(index, now_ms))
         )
         self.newest_index, self.newest_ms = index, now_ms
         self.counts["backups_written"] += 1
-        gone = await run_in_daemon_thread(partial(backup_folder.prune, policy.keep))
-        self._troubles.resolve("backup")
-        log.info("backup at log index %d written; %d old files removed", index, len(gone))
+        pruned = await run_in_daemon_thread(partial(backup_folder.prune, policy.keep))
+        self._problems.resolve("backup")
+        log.info("backup at log index %d written; %d old files removed", index, len(pruned))
 
     # -- the second place ------------------------------------------------------------------------
 
-    async def _send(self, backup_folder: BackupFolder) -> None:
+    async def _upload(self, backup_folder: BackupFolder) -> None:
         """Close the current log archive file, and upload the folder's new files to the store."""
         try:
-            if self._log is not None:
-                await run_in_daemon_thread(self._log.close)
-            copies = await self._connected(backup_folder)
+            if self._log_archive is not None:
+                await run_in_daemon_thread(self._log_archive.close)
+            copies = await self._connect_store(backup_folder)
             if not await self._claim("store", copies.store):
                 return
             await run_in_daemon_thread(lambda: copies.send(backup_folder.folder))
@@ -485,25 +513,25 @@ class BackupScheduler(Actor):
             await run_in_daemon_thread(
                 lambda: copies.prune(backup_folder.folder, keep, leads=leads)
             )
-            self._troubles.resolve("sending")
+            self._problems.resolve("sending")
         except Exception as error:  # Each storage library raises its own exceptions.
             self._is_connected = False
             self.counts["store_failures"] += 1
             store = without_credentials(self._policy.store)
-            self._troubles.record(
+            self._problems.record(
                 "sending",
-                f"backups cannot be uploaded to {store}: {reason(error)}; check the "
+                f"backups cannot be uploaded to {store}: {describe_error(error)}; check the "
                 "store, its address and the credentials",
             )
 
-    async def _connected(self, backup_folder: BackupFolder) -> Copies:
+    async def _connect_store(self, backup_folder: BackupFolder) -> BackupUploader:
         """Return the store's client. Reconnect after a failure, because a library may keep a dead
         connection."""
         if self._copies is None or not self._is_connected:
             address = f"{self._policy.store.rstrip('/')}/{backup_folder.folder.name}"
             # This blocks if the host is down.
             store = await run_in_daemon_thread(lambda: Store(address))
-            self._copies = self._copies or Copies(store)
+            self._copies = self._copies or BackupUploader(store)
             self._copies.store = store
             self._is_connected = True
         return self._copies
@@ -511,10 +539,10 @@ class BackupScheduler(Actor):
 
 class _FolderStatus(NamedTuple):
     mark: FolderOwner | None
-    reach: int
+    last_index: int
 
 
-class Claim:
+class DestinationClaim:
     """Checks that one backup destination belongs to this cluster (see
     `cluster.backup.layout_and_retention`). Write or delete there only right after `verify`
     has returned True.
@@ -534,45 +562,45 @@ class Claim:
         self._refused: _FolderStatus | None = None
         self.refusal = ""
 
-    async def verify(self, place: MarkedFolder) -> bool:
+    async def verify(self, destination: OwnedFolder) -> bool:
         """Return whether the destination is this cluster's. If so, update its owner mark where
         needed. Errors from the destination propagate."""
-        found = await run_in_daemon_thread(lambda: self._find(place))
-        if not await self._decide(found):
+        status = await run_in_daemon_thread(lambda: self._read_status(destination))
+        if not await self._decide(status):
             self._is_ours = False
             return False
         self._is_ours, self._refused, self.refusal = True, None, ""
-        own = self._local_owner()
-        if own.has_news_for(found.mark):
-            await run_in_daemon_thread(lambda: place.put_mark(encode_owner(own)))
+        local_owner = self._local_owner()
+        if local_owner.has_news_for(status.mark):
+            await run_in_daemon_thread(lambda: destination.put_mark(encode_owner(local_owner)))
         return True
 
-    def _find(self, place: MarkedFolder) -> _FolderStatus:
-        data = place.mark()
-        mark = decode_owner(data, place.location) if data is not None else None
+    def _read_status(self, destination: OwnedFolder) -> _FolderStatus:
+        data = destination.mark()
+        mark = decode_owner(data, destination.location) if data is not None else None
         if self._is_ours and mark is not None:
             return _FolderStatus(mark, 0)
-        return _FolderStatus(mark, place.reach(exact=mark is None))
+        return _FolderStatus(mark, destination.reach(exact=mark is None))
 
-    async def _decide(self, found: _FolderStatus) -> bool:
+    async def _decide(self, status: _FolderStatus) -> bool:
         if not self._local_owner().folders:
             return False  # A new cluster does not know its members' data folders yet.
-        if self._refused is not None and found.reach and found.mark == self._refused.mark:
+        if self._refused is not None and status.last_index and status.mark == self._refused.mark:
             return False
-        if not self._why_not(found):
+        if not self._refusal_reason(status):
             return True
         try:
             await self._raft.read_index(CLAIM_READ_TIMEOUT_MS)
         except ReadError:
             return False  # Undecided for now.
-        why_not = self._why_not(found)
-        if why_not:
-            self._refused, self.refusal = found, why_not
-        return not why_not
+        refusal = self._refusal_reason(status)
+        if refusal:
+            self._refused, self.refusal = status, refusal
+        return not refusal
 
-    def _why_not(self, found: _FolderStatus) -> str:
+    def _refusal_reason(self, status: _FolderStatus) -> str:
         return ownership_refusal(
-            found.mark, found.reach, self._local_owner(), self._raft.applied_index
+            status.mark, status.last_index, self._local_owner(), self._raft.applied_index
         )
 
     def _local_owner(self) -> FolderOwner:
@@ -599,16 +627,16 @@ class OngoingProblems:
 
     def record(self, name: str, why: str) -> None:
         """Record that a problem occurred. If its reason has changed, it keeps its start time."""
-        before = self._open.get(name)
-        if before is None or before.why != why:
-            since_ms = self._now_ms() if before is None else before.since_ms
+        previous = self._open.get(name)
+        if previous is None or previous.why != why:
+            since_ms = self._now_ms() if previous is None else previous.since_ms
             self._open[name] = _Problem(since_ms, why)
             self._notify(why)
 
     def resolve(self, name: str) -> None:
         self._open.pop(name, None)
 
-    def sentences(self) -> list[str]:
+    def reasons(self) -> list[str]:
         """Return the reason for each ongoing problem."""
         return [problem.why for problem in self._open.values()]
 

@@ -26,7 +26,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.raft_state import RaftState
 
 PURGE_JOBS_MAX = 5_000
-QUEUES_FULL = 10  # The total limit is this many times the limit per queue.
+TOTAL_LIMIT_FACTOR = 10  # The total limit is this many times the limit per queue.
 LOG_INTERVAL_SECONDS = 60.0
 NAMES_MAX = 10
 
@@ -44,15 +44,15 @@ class DeadLetterPruner(Actor):
         self._raft = raft
         self._proposer = proposer
         self._queue_max = dead_letters_max
-        self._total_max = dead_letters_max * QUEUES_FULL
-        self._touched: set[str] = set()  # queues that may have too many
+        self._total_max = dead_letters_max * TOTAL_LIMIT_FACTOR
+        self._queues_to_check: set[str] = set()  # queues that may have too many
         self._failed_seen = 0
         self._unlogged: Counter[str] = Counter()
         self._log_timer: asyncio.TimerHandle | None = None
         raft.on_effects(self._on_effects, "jobs_finished")
 
     async def on_start(self) -> None:
-        self._touched = set(self._raft.state.tables.dead.by_queue)
+        self._queues_to_check = set(self._raft.state.tables.dead.by_queue)
         self.tell("check")
 
     async def on_stop(self) -> None:
@@ -67,7 +67,7 @@ class DeadLetterPruner(Actor):
         self._failed_seen = failed
         for finished, _ in effects.jobs_finished.similar_runs():
             if finished.job.state == lifecycle.FAILED:
-                self._touched.add(finished.job.spec_row.spec.queue)
+                self._queues_to_check.add(finished.job.spec_row.spec.queue)
         self.tell("check")
 
     async def receive(self, message: Any) -> None:
@@ -82,21 +82,21 @@ class DeadLetterPruner(Actor):
                     await self._proposer.propose(PurgeDead(part))
                 except (NotLeader, OutcomeUnknown, Overloaded):
                     return  # The next failed job triggers another check.
-                self._count(Counter(islice(names, len(part))))
-        self._touched.clear()
+                self._record_purges(Counter(islice(names, len(part))))
+        self._queues_to_check.clear()
 
     def _surplus(self) -> dict[str, int]:
         """Return how many dead letters to purge from each queue."""
         tables = self._raft.state.tables
         if len(tables.dead) > self._total_max:
             queues, tenants = tables.dead.by_queue, tables.keys.tenants
-            return tenant_shares(queues, tenants, self._queue_max, self._total_max)
-        counts = {name: len(tables.dead.by_queue.get(name, ())) for name in self._touched}
+            return purge_counts_by_tenant(queues, tenants, self._queue_max, self._total_max)
+        counts = {name: len(tables.dead.by_queue.get(name, ())) for name in self._queues_to_check}
         return {
             n: count - self._queue_max for n, count in counts.items() if count > self._queue_max
         }
 
-    def _count(self, purged: Counter[str]) -> None:
+    def _record_purges(self, purged: Counter[str]) -> None:
         self.purged_total += purged.total()
         self._unlogged.update(purged)
         if self._log_timer is None:
@@ -107,9 +107,9 @@ class DeadLetterPruner(Actor):
         self._log_timer = None
         if not self._unlogged:
             return
-        most = self._unlogged.most_common(NAMES_MAX)
-        named = ", ".join(f"{name!r} {count}" for name, count in most)
-        others = len(self._unlogged) - len(most)
+        top_queues = self._unlogged.most_common(NAMES_MAX)
+        named = ", ".join(f"{name!r} {count}" for name, count in top_queues)
+        others = len(self._unlogged) - len(top_queues)
         log.warning(
             "the oldest dead letters were dropped, because dead_letters_max keeps %d per "
             "queue and %d in total: %s%s",
@@ -122,47 +122,53 @@ class DeadLetterPruner(Actor):
             )
 
 
-def tenant_shares(
+def purge_counts_by_tenant(
     queues: Mapping[str, Sized], tenants: Container[str], queue_max: int, total_max: int
 ) -> dict[str, int]:
     """Return how many dead letters to purge per queue when the total is too high. The limit is
     divided among tenants first, so that having many queues gives a tenant no advantage."""
-    of_tenant: dict[str, dict[str, Sized]] = {}
-    for name, letters in queues.items():
+    by_tenant: dict[str, dict[str, Sized]] = {}
+    for name, dead_letters in queues.items():
         owner = prefix_owner(name)
-        of_tenant.setdefault(owner if owner in tenants else "", {})[name] = letters
-    kept = {
-        tenant: range(sum(min(len(letters), queue_max) for letters in own.values()))
-        for tenant, own in of_tenant.items()
+        by_tenant.setdefault(owner if owner in tenants else "", {})[name] = dead_letters
+    capped_totals = {
+        tenant: range(
+            sum(min(len(dead_letters), queue_max) for dead_letters in tenant_queues.values())
+        )
+        for tenant, tenant_queues in by_tenant.items()
     }
     # Purge 1% extra, so that not every failure causes a scan of all queues.
-    cut = shares(kept, total_max, total_max - total_max // 100)
-    given: dict[str, int] = {}
-    for tenant, own in of_tenant.items():
-        given |= shares(own, queue_max, len(kept[tenant]) - cut.get(tenant, 0))
-    return given
+    tenant_purges = purge_counts_by_queue(capped_totals, total_max, total_max - total_max // 100)
+    purge_counts: dict[str, int] = {}
+    for tenant, tenant_queues in by_tenant.items():
+        purge_counts |= purge_counts_by_queue(
+            tenant_queues, queue_max, len(capped_totals[tenant]) - tenant_purges.get(tenant, 0)
+        )
+    return purge_counts
 
 
-def shares(queues: Mapping[str, Sized], queue_max: int, total_max: int) -> dict[str, int]:
+def purge_counts_by_queue(
+    queues: Mapping[str, Sized], queue_max: int, total_max: int
+) -> dict[str, int]:
     """Return how many to purge per queue so that `total_max` remain. The longest queues are cut to
     a common length, and shorter queues lose nothing."""
-    room, height = total_max, queue_max
-    counts = sorted(min(len(letters), queue_max) for letters in queues.values())
+    room, common_length = total_max, queue_max
+    counts = sorted(min(len(dead_letters), queue_max) for dead_letters in queues.values())
     for position, count in enumerate(counts):
         share = room // (len(counts) - position)
         if count > share:
-            height = share
+            common_length = share
             break
         room -= count
     surplus = sum(map(len, queues.values())) - total_max
-    given = {}
-    for name, letters in sorted(queues.items(), key=lambda queue: len(queue[1]), reverse=True):
-        least, most = len(letters) - queue_max, len(letters) - height
-        count = max(least, min(most, surplus))
+    purge_counts = {}
+    for name, dead_letters in sorted(queues.items(), key=lambda queue: len(queue[1]), reverse=True):
+        purge_min, purge_max = len(dead_letters) - queue_max, len(dead_letters) - common_length
+        count = max(purge_min, min(purge_max, surplus))
         if count > 0:
-            given[name] = count
+            purge_counts[name] = count
             surplus -= count
-    return given
+    return purge_counts
 
 
 # -- dead letter step pruner -----------------------------------------------------------------------
@@ -174,7 +180,7 @@ def shares(queues: Mapping[str, Sized], queue_max: int, total_max: int) -> dict[
 # the room: the tenant whose dead letters hold the most loses its oldest. The whole dead letter is
 # dropped, because a retry without its steps would repeat their side effects. A leader duty.
 
-SCARCE_MARK = 0.9 * NEW_FUNCTIONS_MARK
+PURGE_WATERMARK = 0.9 * NEW_FUNCTIONS_MARK
 DEAD_SHARE = 1 / 8  # of the limit
 CHECK_EVERY_MS = 2_000
 PURGED_AT_ONCE = 5_000
@@ -187,12 +193,12 @@ class DeadStepPruner(Actor):
 
     name = "dead-steps"
 
-    def __init__(self, raft: RaftState, proposer: Proposer, room: StepCapacity) -> None:
+    def __init__(self, raft: RaftState, proposer: Proposer, step_capacity: StepCapacity) -> None:
         super().__init__()
         self.purged_total = 0
         self._raft = raft
         self._proposer = proposer
-        self._step_capacity = room
+        self._step_capacity = step_capacity
         self._checked_ms = 0
         raft.on_effects(self._on_effects, "jobs_assigned")
 
@@ -205,7 +211,7 @@ class DeadStepPruner(Actor):
             self.tell("check")
 
     async def receive(self, message: Any) -> None:
-        if (fill := self._step_capacity.limit_fill()) < SCARCE_MARK:
+        if (fill := self._step_capacity.limit_fill()) < PURGE_WATERMARK:
             return
         limit_bytes = self._raft.state.tables.functions.size_bytes / fill
         while job_ids := self._surplus(DEAD_SHARE * limit_bytes):

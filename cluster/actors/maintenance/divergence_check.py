@@ -17,39 +17,43 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("quorate.agreement")
 
-MARK_EVERY = 64  # entries
-MARKS_REPORTED = 16  # The number of latest digests that are sent to other members.
-KEPT = 1_024  # Digests kept, because members are at different indexes when they compare.
+DIGEST_INTERVAL = 64  # entries
+DIGESTS_REPORTED = 16  # The number of latest digests that are sent to other members.
+DIGESTS_KEPT = 1_024  # Digests kept, because members are at different indexes when they compare.
 
 
 class DivergenceCheck:
     """Compares the digests of this node's entries with those of the other members."""
 
     def __init__(self, raft: RaftState) -> None:
-        self._marks: OrderedDict[int, int] = OrderedDict()
+        self._digests: OrderedDict[int, int] = OrderedDict()
         self._differing: dict[str, int] = {}  # by member, the first entry known to differ
-        raft.on_entry(self._note)
+        raft.on_entry(self._record_digest)
 
-    def _note(self, index: int, digest: int, entry: bytes) -> None:
-        if index % MARK_EVERY == 0:
-            self._marks[index] = digest
-            if len(self._marks) > KEPT:
-                self._marks.popitem(last=False)
+    def _record_digest(self, index: int, digest: int, entry: bytes) -> None:
+        if index % DIGEST_INTERVAL == 0:
+            self._digests[index] = digest
+            if len(self._digests) > DIGESTS_KEPT:
+                self._digests.popitem(last=False)
 
     def latest(self) -> dict[str, int]:
         """Return this node's latest digests by log index, for other members to compare."""
-        latest = list(self._marks.items())[-MARKS_REPORTED:]
+        latest = list(self._digests.items())[-DIGESTS_REPORTED:]
         return {str(index): digest for index, digest in latest}
 
-    def compare(self, member: str, marks: Mapping[str, int]) -> None:
+    def compare(self, member: str, digests: Mapping[str, int]) -> None:
         """Compare another member's digests with this node's. Only indexes known to both count."""
-        own = {index: self._marks.get(int(index)) for index in marks if index.isdecimal()}
-        known = [index for index, digest in own.items() if digest is not None]
-        wrong = [int(index) for index in known if own[index] != marks[index]]
-        if wrong and member not in self._differing:
-            self._differing[member] = min(wrong)
+        local_digests = {
+            index: self._digests.get(int(index)) for index in digests if index.isdecimal()
+        }
+        common_indexes = [index for index, digest in local_digests.items() if digest is not None]
+        mismatches = [
+            int(index) for index in common_indexes if local_digests[index] != digests[index]
+        ]
+        if mismatches and member not in self._differing:
+            self._differing[member] = min(mismatches)
             log.error("%s", self.warnings()[0])
-        elif known and not wrong and self._differing.pop(member, None) is not None:
+        elif common_indexes and not mismatches and self._differing.pop(member, None) is not None:
             log.warning("the state of %s matches this node's state again", member)
 
     def keep(self, members: Iterable[str]) -> None:

@@ -37,12 +37,12 @@ class UpgradeRefused(Exception):
 
 
 class LevelSupport(NamedTuple):
-    """The members' support for feature levels. `willing` is the highest level that all members
-    allow, or 0 while any member's support is unknown."""
+    """The members' support for feature levels. `highest_allowed` is the highest level that all
+    members allow, or 0 while any member's support is unknown."""
 
     level: int
-    willing: int
-    is_new: bool  # no member ever ran a release that knows less than `willing`
+    highest_allowed: int
+    is_new: bool  # no member ever ran a release that knows less than `highest_allowed`
     members: list[MemberLevels]
 
     def reasons_against(self, to: int) -> list[str]:
@@ -76,53 +76,55 @@ class Upgrader(Actor):
         self._proposer = proposer
         self._delay_s = delay_s
         self._began_s = 0.0
-        self._pending = 0  # The level whose delay has been running since `_since_s`.
+        self._pending_level = 0  # The level whose delay has been running since `_since_s`.
         self._since_s = 0.0
 
     # -- lifecycle -------------------------------------------------------------------------------
 
     async def on_start(self) -> None:
         self._began_s = asyncio.get_running_loop().time()
-        self._pending = 0
+        self._pending_level = 0
         self.tell("check")
 
     async def on_stop(self) -> None:
-        self._pending = 0
+        self._pending_level = 0
 
     async def receive(self, message: Any) -> None:
         if self._raft.feature_level >= self._raft.support.highest_allowed:
             return  # This release allows no higher level, so stop checking.
-        target = self._due()
+        target = self._due_level()
         if target:
             try:
-                await self._raise(target)
+                await self._raise_level(target)
             except (NotLeader, OutcomeUnknown, Overloaded) as error:
                 log.debug("feature level %d was not raised: %s", target, error)
         loop = asyncio.get_running_loop()
-        in_hurry = loop.time() - self._began_s < FAST_CHECK_PERIOD_S
-        self._call_in(FAST_CHECK_INTERVAL_S if in_hurry else CHECK_INTERVAL_S, self.tell, "check")
+        is_fast_period = loop.time() - self._began_s < FAST_CHECK_PERIOD_S
+        self._call_in(
+            FAST_CHECK_INTERVAL_S if is_fast_period else CHECK_INTERVAL_S, self.tell, "check"
+        )
 
-    def _due(self) -> int:
+    def _due_level(self) -> int:
         """Return the level to raise the cluster to automatically now, or 0."""
         survey = self.survey()
-        if not survey.willing:
+        if not survey.highest_allowed:
             # A member is unreachable. If it returns with a lower level, the delay restarts.
             return 0
         now_s = asyncio.get_running_loop().time()
-        if survey.willing != self._pending:
-            self._pending, self._since_s = survey.willing, now_s
-            if survey.willing > survey.level and not survey.is_new:
+        if survey.highest_allowed != self._pending_level:
+            self._pending_level, self._since_s = survey.highest_allowed, now_s
+            if survey.highest_allowed > survey.level and not survey.is_new:
                 log.info(
                     "all members support feature level %d: the cluster switches to it in "
                     "%.0f s",
-                    survey.willing, self._delay_s,
+                    survey.highest_allowed, self._delay_s,
                 )  # fmt: skip
-        if survey.willing <= survey.level:
+        if survey.highest_allowed <= survey.level:
             return 0
         is_due = survey.is_new or now_s - self._since_s >= self._delay_s
-        return survey.willing if is_due else 0
+        return survey.highest_allowed if is_due else 0
 
-    async def _raise(self, to: int) -> None:
+    async def _raise_level(self, to: int) -> None:
         await self._proposer.propose(RaiseLevel(to))
         log.info("the cluster was raised to feature level %d: %s", to, LEVELS[to])
 
@@ -134,13 +136,13 @@ class Upgrader(Actor):
 
     def raises_in_s(self) -> float | None:
         """Return the seconds until the automatic upgrade, or None if this node has none pending."""
-        if self._pending <= self._raft.feature_level:
+        if self._pending_level <= self._raft.feature_level:
             return None
         waited_s = asyncio.get_running_loop().time() - self._since_s
         return max(self._delay_s - waited_s, 0.0)
 
-    async def raise_now(self, to: int | None, *, is_trial: bool = False) -> int:
-        """Raise the level to `to` and return it. `is_trial` only checks that this is possible.
+    async def raise_now(self, to: int | None, *, is_dry_run: bool = False) -> int:
+        """Raise the level to `to` and return it. `is_dry_run` only checks that this is possible.
 
         None means the highest level that any member supports. Raises UpgradeRefused, or the errors
         of `Proposer.propose`.
@@ -155,6 +157,6 @@ class Upgrader(Actor):
             return target
         if reasons := survey.reasons_against(target):
             raise UpgradeRefused(survey.level, target, reasons)
-        if not is_trial:
-            await self._raise(target)
+        if not is_dry_run:
+            await self._raise_level(target)
         return target

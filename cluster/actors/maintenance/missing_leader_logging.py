@@ -16,13 +16,13 @@ from cluster.raft_state import RaftState
 log = logging.getLogger("quorate.leaderwatch")
 
 GRACE_S = 3.0
-AGAIN_S = 60.0
+REPEAT_WARNING_S = 60.0
 STALL_SHARE = 0.6  # A fraction of the minimum election timeout. Heartbeats are sent at a quarter.
 
 
 class LeaderWatch:
-    """Watches leadership on the event loop that calls `start()`. `stood_s()` returns the length of
-    that loop's latest stall. `election_min_ms` is the minimum election timeout."""
+    """Watches leadership on the event loop that calls `start()`. `stall_seconds()` returns the
+    length of that loop's latest stall. `election_min_ms` is the minimum election timeout."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class LeaderWatch:
         self._has_warned = False
         self._timer: asyncio.TimerHandle | None = None
         raft.on_leader(lambda _: self._check())
-        raft.on_leadership(lambda leads: None if leads else self._explain())
+        raft.on_leadership(lambda leads: None if leads else self._warn_if_stalled())
 
     def start(self) -> None:
         self._check()
@@ -47,7 +47,7 @@ class LeaderWatch:
             self._timer.cancel()
             self._timer = None
 
-    def without_s(self) -> float:
+    def leaderless_s(self) -> float:
         """Return how many seconds this node has been without a leader."""
         if self._since_s is None:
             return 0.0
@@ -63,45 +63,48 @@ class LeaderWatch:
             return
         if self._has_warned:
             log.warning(
-                "%s is the leader, after %.1f s without a leader", leader_id, self.without_s()
+                "%s is the leader, after %.1f s without a leader", leader_id, self.leaderless_s()
             )
         self._since_s, self._has_warned = None, False
         self.stop()
 
-    def _explain(self) -> None:
+    def _warn_if_stalled(self) -> None:
         """Log a warning if a stalled event loop probably cost this node its leadership."""
-        if self._raft.hands_over or self._raft.consensus.role is Role.LEADER:
+        if self._raft.is_transferring or self._raft.consensus.role is Role.LEADER:
             return
-        stood_ms = self._stall_seconds() * 1000
-        if stood_ms >= self._election_min_ms * STALL_SHARE:
+        stall_ms = self._stall_seconds() * 1000
+        if stall_ms >= self._election_min_ms * STALL_SHARE:
             log.warning(
                 "this node has lost leadership: its event loop stood still for %.0f ms, "
                 "and the other nodes elect a new leader after %d ms of silence. Move "
                 "blocking calls off this loop (asyncio.to_thread), or raise "
                 "election_min_ms and election_max_ms on all nodes",
-                stood_ms,
+                stall_ms,
                 self._election_min_ms,
             )
 
-    def missing(self) -> str:
+    def not_ready_reason(self) -> str:
         """Describe why this node is not ready."""
         leader_id = self._raft.leader_id
         if leader_id is None:
-            return f"no leader yet, {reached(self._raft)}"
-        done, known = self._raft.applied_index, self._raft.commit_index
-        return f"{leader_id} is the leader, and this node has applied {done} of {known} log entries"
+            return f"no leader yet, {describe_connected_voters(self._raft)}"
+        applied, committed = self._raft.applied_index, self._raft.commit_index
+        return (
+            f"{leader_id} is the leader, and this node has applied {applied} of {committed} "
+            "log entries"
+        )
 
     def _warn(self) -> None:
         self._has_warned = True
         log.warning(
             "no leader for %.0f s, so no writes are accepted: %s",
-            self.without_s(),
-            reached(self._raft),
+            self.leaderless_s(),
+            describe_connected_voters(self._raft),
         )
-        self._timer = asyncio.get_running_loop().call_later(AGAIN_S, self._warn)
+        self._timer = asyncio.get_running_loop().call_later(REPEAT_WARNING_S, self._warn)
 
 
-def reached(raft: RaftState) -> str:
+def describe_connected_voters(raft: RaftState) -> str:
     """Describe which voters this node is connected to."""
     peers, voters = raft.consensus.peers(), set(raft.voters())
     if not voters:
@@ -109,10 +112,10 @@ def reached(raft: RaftState) -> str:
             "this node is waiting to be added to the cluster: run quorate cluster add "
             f"{raft.node_id}"
         )
-    here = [peer.id for peer in peers if peer.connected and peer.id in voters]
-    missed = [peer.id for peer in peers if not peer.connected and peer.id in voters]
-    count = len(here) + (raft.node_id in voters)
+    connected = [peer.id for peer in peers if peer.connected and peer.id in voters]
+    disconnected = [peer.id for peer in peers if not peer.connected and peer.id in voters]
+    count = len(connected) + (raft.node_id in voters)
     summary = (
         f"{count} of {len(voters)} voters are connected, and {len(voters) // 2 + 1} are needed"
     )
-    return f"{summary}; not connected: {', '.join(missed)}" if missed else summary
+    return f"{summary}; not connected: {', '.join(disconnected)}" if disconnected else summary

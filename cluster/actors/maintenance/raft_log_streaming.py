@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from cluster.raft_state import RaftState
 
 WAITING_BYTES_MAX = 64 << 20  # Unread bytes at which the reader is cut off.
-TURN_BYTES = 1 << 20
+READ_BYTES_TARGET = 1 << 20
 
 
 class LogGoneError(Exception):
@@ -34,19 +34,19 @@ class LogFeed:
     """
 
     def __init__(self, raft: RaftState, after: int) -> None:
-        known = applied_entries(raft.consensus, after)
-        if known is None:
+        past_entries = applied_entries(raft.consensus, after)
+        if past_entries is None:
             raise LogGoneError
         self._raft = raft
-        self._known = deque(known)  # Past entries, whose digests are no longer known.
-        self._new: deque[bytes] = deque()
+        self._past_entries = deque(past_entries)  # Past entries, whose digests are no longer known.
+        self._new_records: deque[bytes] = deque()
         self._new_bytes = 0
-        self._news = asyncio.Event()
-        self.is_late = False
+        self._has_new_data = asyncio.Event()
+        self.is_cut_off = False
 
     def __enter__(self) -> Self:
-        self._raft.on_entry(self._note)
-        self._raft.on_restored(self._end)
+        self._raft.on_entry(self._buffer_entry)
+        self._raft.on_restored(self._cut_off)
         return self
 
     def __exit__(
@@ -55,40 +55,40 @@ class LogFeed:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._raft.forget(self._note, self._end)
+        self._raft.forget(self._buffer_entry, self._cut_off)
 
-    def _note(self, index: int, digest: int, entry: bytes) -> None:
-        if not self.is_late:
-            self._new.append(record(index, digest, entry))
-            self._new_bytes += len(self._new[-1])
-            self._news.set()
+    def _buffer_entry(self, index: int, digest: int, entry: bytes) -> None:
+        if not self.is_cut_off:
+            self._new_records.append(record(index, digest, entry))
+            self._new_bytes += len(self._new_records[-1])
+            self._has_new_data.set()
             if self._new_bytes > WAITING_BYTES_MAX:
-                self._end()
+                self._cut_off()
 
-    def _end(self, _: object = None) -> None:
+    def _cut_off(self, _: object = None) -> None:
         """Cut the reader off, because it fell too far behind or a snapshot replaced entries."""
-        self.is_late = True
-        self._new.clear()
-        self._news.set()
+        self.is_cut_off = True
+        self._new_records.clear()
+        self._has_new_data.set()
 
     async def take(self, seconds: float) -> bytes:
         """Return about a megabyte of unread entries, and wait up to `seconds` for the first. Once
         the reader has caught up, append a marker with the applied index."""
-        if not (self._known or self._new or self.is_late):
-            self._news.clear()
+        if not (self._past_entries or self._new_records or self.is_cut_off):
+            self._has_new_data.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await self._news.wait()
+                    await self._has_new_data.wait()
         await self._raft.between_entries()
         records, size = [], 0
-        while size < TURN_BYTES and (self._known or self._new):
-            if self._known:
-                index, entry = self._known.popleft()
+        while size < READ_BYTES_TARGET and (self._past_entries or self._new_records):
+            if self._past_entries:
+                index, entry = self._past_entries.popleft()
                 records.append(record(index, 0, bytes(entry)))
             else:
-                records.append(self._new.popleft())
+                records.append(self._new_records.popleft())
                 self._new_bytes -= len(records[-1])
             size += len(records[-1])
-        if not (self._known or self._new or self.is_late):
+        if not (self._past_entries or self._new_records or self.is_cut_off):
             records.append(synced(self._raft.applied_index))
         return b"".join(records)

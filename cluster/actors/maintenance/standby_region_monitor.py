@@ -17,7 +17,7 @@ from cluster.actors.proposals.proposer import (
 )
 from cluster.consensus import Role
 from cluster.consensus.read_only_views import regions_of
-from cluster.encryption_at_rest import MARK_BYTES, Encryption, TenantKeys
+from cluster.encryption_at_rest import FINGERPRINT_BYTES, Encryption, TenantKeys
 from cluster.machine.access import views
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
@@ -53,7 +53,7 @@ class RegionWatch(Actor):
         the voters are in several regions."""
         if (regions := regions_of(self._raft.consensus)) is None:
             return
-        regions.obstacle = self.missing_keys()
+        regions.leadership_blocker = self.missing_keys()
         is_distant = len(regions.voting_regions()) > 1
         self._proposer.in_flight_max = (
             DISTANT_ENTRIES_IN_FLIGHT_MAX if is_distant else ENTRIES_IN_FLIGHT_MAX
@@ -62,13 +62,16 @@ class RegionWatch(Actor):
     def missing_keys(self) -> str:
         """Describe the encryption keys that the state needs and this node lacks, or return ""."""
         state = self._raft.state
-        own, of_tenants = Encryption.of(self._settings), self._tenant_keys.fingerprints()
+        encryption, tenant_fingerprints = (
+            Encryption.of(self._settings),
+            self._tenant_keys.fingerprints(),
+        )
         missing = sorted(
             f"tenant {row.tenant}"
             for row in state.tables.payload_keys.rows()
-            if row.box and (row.tenant, row.box[:MARK_BYTES]) not in of_tenants
+            if row.box and (row.tenant, row.box[:FINGERPRINT_BYTES]) not in tenant_fingerprints
         )
-        if not all(own.has_key_for(row.box) for row in views.secrets(state).rows()):
+        if not all(encryption.has_key_for(row.box) for row in views.secrets(state).rows()):
             missing.insert(0, "the secrets")
         if not missing:
             return ""
@@ -77,14 +80,14 @@ class RegionWatch(Actor):
 
     # -- reports ---------------------------------------------------------------------------------
 
-    def _as_leader(self) -> Regions | None:
+    def _regions_if_leader(self) -> Regions | None:
         consensus = self._raft.consensus
         return regions_of(consensus) if consensus.role is Role.LEADER else None
 
     def lags_s(self) -> dict[str, float]:
         """Return each other member's lag. Only the leader of a cluster with learners or regions
         measures it."""
-        if (regions := self._as_leader()) is None:
+        if (regions := self._regions_if_leader()) is None:
             return {}
         peers = self._raft.consensus.peers()
         return {peer.id: round(regions.lag.seconds(peer.id), 3) for peer in peers}
@@ -92,13 +95,15 @@ class RegionWatch(Actor):
     def standby_lags_s(self) -> dict[str, float]:
         """Return, for each region without a voter, the lag of the slowest member that a failover
         needs for its majority."""
-        regions, lags = self._as_leader(), self.lags_s()
+        regions, lags = self._regions_if_leader(), self.lags_s()
         if regions is None:
             return {}
         found = {}
         for name in sorted({*regions.layout.names} - {*regions.voting_regions()}):
-            own = sorted(lags.get(member, 0.0) for member in regions.layout.members_in(name))
-            found[name] = own[len(own) // 2]
+            region_lags = sorted(
+                lags.get(member, 0.0) for member in regions.layout.members_in(name)
+            )
+            found[name] = region_lags[len(region_lags) // 2]
         return found
 
     def gauges(self) -> dict[str, float]:
@@ -113,8 +118,8 @@ class RegionWatch(Actor):
         if (regions := regions_of(self._raft.consensus)) is None:
             return []
         found = []
-        if regions.obstacle:
-            found.append(f"this node {regions.obstacle}: add it to encryption_key_file")
+        if regions.leadership_blocker:
+            found.append(f"this node {regions.leadership_blocker}: add it to encryption_key_file")
         if regions.has_left_generation and regions.is_bound and self._raft.leader_id is None:
             found.append(
                 "this node has taken part in a failover and knows no leader since: repeat "
@@ -133,7 +138,7 @@ class RegionWatch(Actor):
         return found + self._founder_warnings() + self._learner_warnings()
 
     def _founder_warnings(self) -> list[str]:
-        if (regions := self._as_leader()) is None or not regions.layout.foundings:
+        if (regions := self._regions_if_leader()) is None or not regions.layout.foundings:
             return []
         return [
             f"{peer.id}, which the last failover made a voter, is not connected: start it, or if "
@@ -146,21 +151,23 @@ class RegionWatch(Actor):
         ]
 
     def _learner_warnings(self) -> list[str]:
-        if (regions := self._as_leader()) is None:
+        if (regions := self._regions_if_leader()) is None:
             return []
         found = []
         for peer in self._raft.consensus.peers():
             if peer.standing != "learner":
                 continue
             region = regions.placement.region_of(peer.id)
-            who = (
+            member_text = (
                 f"the standby member {peer.id} in {region}" if region else f"the learner {peer.id}"
             )
             lag_s = regions.lag.seconds(peer.id)
             if lag_s > self._settings.standby_lag_warn_seconds:
-                found.append(f"{who} is {lag_s:.0f} s behind: check the node and the network to it")
+                found.append(
+                    f"{member_text} is {lag_s:.0f} s behind: check the node and the network to it"
+                )
             elif region and not peer.connected:
-                found.append(f"{who} is not connected")
-            if why := regions.obstacle_of(peer.id):
-                found.append(f"{who} {why}, so it cannot take over")
+                found.append(f"{member_text} is not connected")
+            if blocker := regions.blocker_of(peer.id):
+                found.append(f"{member_text} {blocker}, so it cannot take over")
         return found

@@ -78,12 +78,12 @@ Failures = TypeVar("Failures", c.FailJobs, c.FailByOutage)
 Group = TypeVar("Group", bound=JobGroup)
 Row = TypeVar("Row", bound=Struct)
 DISCARDING_ENVELOPES = DiscardingEnvelopes()
-DECLARED = {
+SEALED_FIELDS = {
     command: fields
     for resource_type in RESOURCE_TYPES
     for command, fields in resource_type.sealed.items()
 }
-DECLARED_SINCE = {
+SEALED_SINCE_LEVEL = {
     command: resource_type.sealed_since
     for resource_type in RESOURCE_TYPES
     for command in resource_type.sealed
@@ -115,14 +115,16 @@ class Sealer:
 
     def command(self, command: c.Command) -> c.Command:
         """Return the command as it may be written to the log. Raises KeyMissing."""
-        seal = _SEALS.get(type(command))
+        seal = _SEAL_METHODS.get(type(command))
         return command if seal is None else cast(c.Command, seal(self, command))
 
     def group(self, group: Group) -> Group:
         """Encrypt a group's payloads and follow-up jobs with its queue's key. Raises KeyMissing."""
-        envelopes = self.data_keys.sealing(group.spec.queue)
+        envelopes = self.data_keys.cipher_for_sealing(group.spec.queue)
         if envelopes is not None or any_has(group.payloads, MARK):
-            group = replace(group, payloads=[_value(envelopes, each) for each in group.payloads])
+            group = replace(
+                group, payloads=[_seal_value(envelopes, each) for each in group.payloads]
+            )
         if isinstance(group, LinkedGroup) and (group.on_success or group.on_failure):
             on_success, on_failure = map(self._callback, (group.on_success, group.on_failure))
             group = cast(Group, replace(group, on_success=on_success, on_failure=on_failure))
@@ -135,14 +137,18 @@ class Sealer:
         logs: Sequence[str | None] | None,
     ) -> tuple[list[bytes | None] | None, list[str | None] | None]:
         """Encrypt what jobs returned and logged. Raises KeyMissing."""
-        envelopes = [*map(self._of_job, job_ids)]
+        envelopes = [*map(self._envelopes_of_job, job_ids)]
         return (
             outputs
             and [
-                self._output(job_id, own, output)
-                for job_id, own, output in zip(job_ids, envelopes, outputs, strict=True)
+                self._output(job_id, job_envelopes, output)
+                for job_id, job_envelopes, output in zip(job_ids, envelopes, outputs, strict=True)
             ],
-            logs and [log and _text(own, log) for own, log in zip(envelopes, logs, strict=True)],
+            logs
+            and [
+                log and _seal_text(job_envelopes, log)
+                for job_envelopes, log in zip(envelopes, logs, strict=True)
+            ],
         )  # type: ignore[return-value]
 
     # -- single commands -------------------------------------------------------------------------
@@ -158,11 +164,11 @@ class Sealer:
         failures = [
             replace(
                 each,
-                error_message=_text(envelopes, each.error_message),
-                log=_text(envelopes, each.log),
+                error_message=_seal_text(envelopes, each.error_message),
+                log=_seal_text(envelopes, each.log),
             )
             for each in command.failures
-            for envelopes in (self._of_job(each.job_id),)
+            for envelopes in (self._envelopes_of_job(each.job_id),)
         ]
         return replace(command, failures=failures)
 
@@ -170,18 +176,22 @@ class Sealer:
         if all(each.reason == AWAITS_KEY and not each.log for each in command.jobs):
             return command
         jobs = [
-            replace(each, reason=_text(envelopes, each.reason), log=_text(envelopes, each.log))
+            replace(
+                each, reason=_seal_text(envelopes, each.reason), log=_seal_text(envelopes, each.log)
+            )
             for each in command.jobs
-            for envelopes in (self._of_job(each.job_id),)
+            for envelopes in (self._envelopes_of_job(each.job_id),)
         ]
         return replace(command, jobs=jobs)
 
     def _checkpoints(self, command: SaveCheckpoints) -> SaveCheckpoints:
-        pairs = zip(map(self._of_job, command.job_ids), command.states, strict=True)
-        return replace(command, states=[_value(envelopes, state) for envelopes, state in pairs])
+        pairs = zip(map(self._envelopes_of_job, command.job_ids), command.states, strict=True)
+        return replace(
+            command, states=[_seal_value(envelopes, state) for envelopes, state in pairs]
+        )
 
     def _functions(self, command: AdvanceFunctions) -> AdvanceFunctions:
-        moves = [self._move(move, self._of_job(move.job_id)) for move in command.moves]
+        moves = [self._move(move, self._envelopes_of_job(move.job_id)) for move in command.moves]
         return replace(command, moves=moves)
 
     def _move(
@@ -192,36 +202,40 @@ class Sealer:
         if isinstance(move, CloseMailbox | GiveBack):
             return move
         if isinstance(move, Reply | Publish):
-            return replace(move, value=_value(envelopes, move.value))
+            return replace(move, value=_seal_value(envelopes, move.value))
         if isinstance(move, Renew):
-            return replace(move, payload=_value(envelopes, move.payload))
+            return replace(move, payload=_seal_value(envelopes, move.payload))
         if isinstance(move, Await | Call):
-            wait = replace(move.wait, name=_value(envelopes, move.wait.name))
+            wait = replace(move.wait, name=_seal_value(envelopes, move.wait.name))
             if isinstance(move, Await):
                 return replace(
                     move, wait=wait, question=self._encrypt_question(envelopes, move.question)
                 )
             groups, undo = [*map(self.group, move.groups)], self._callback(move.undo)
-            end = move.end and replace(move.end, value=_value(envelopes, bytes(move.end.value)))
+            end = move.end and replace(
+                move.end, value=_seal_value(envelopes, bytes(move.end.value))
+            )
             return replace(move, wait=wait, groups=groups, undo=undo, end=end)
-        name = _value(envelopes, move.record.name)
-        value = _value(envelopes, bytes(move.record.value))
+        name = _seal_value(envelopes, move.record.name)
+        value = _seal_value(envelopes, bytes(move.record.value))
         return replace(move, record=replace(move.record, name=name, value=value))
 
     def _answer(self, command: AnswerQuestion) -> AnswerQuestion:
         row = self._tables.functions.questions.find(command.question_id)
-        envelopes = DISCARDING_ENVELOPES if row is None else self.data_keys.sealing(row.queue)
-        return replace(command, value=_value(envelopes, command.value))
+        envelopes = (
+            DISCARDING_ENVELOPES if row is None else self.data_keys.cipher_for_sealing(row.queue)
+        )
+        return replace(command, value=_seal_value(envelopes, command.value))
 
     def _message(self, command: SendMessage) -> SendMessage:
-        payload = _value(self.data_keys.sealing(command.queue), command.payload)
+        payload = _seal_value(self.data_keys.cipher_for_sealing(command.queue), command.payload)
         return replace(command, payload=payload, groups=[*map(self.group, command.groups)])
 
     def _schedule(self, command: c.PutSchedule) -> c.PutSchedule:
         if (stored := views.schedule(self._raft.state, command.schedule_id)) is not None:
             self._require_same_tenant(command, stored, stored.spec.queue)
-        envelopes = self.data_keys.sealing(command.spec.queue)
-        return replace(command, payload=_value(envelopes, command.payload))
+        envelopes = self.data_keys.cipher_for_sealing(command.spec.queue)
+        return replace(command, payload=_seal_value(envelopes, command.payload))
 
     def _linked_schedule(self, command: c.PutLinkedSchedule) -> c.PutSchedule:
         on_success, on_failure = map(self._callback, (command.on_success, command.on_failure))
@@ -247,54 +261,56 @@ class Sealer:
 
     def _encrypt_redefined(self, command: RemakeJobs) -> RemakeJobs:
         """Encrypt each payload with the key of its job's new queue."""
-        envelopes = [self.data_keys.sealing(spec.queue) for spec in command.specs]
+        envelopes = [self.data_keys.cipher_for_sealing(spec.queue) for spec in command.specs]
         jobs = [
             each
             if each.payload is None
-            else replace(each, payload=_value(envelopes[each.spec], each.payload))
+            else replace(each, payload=_seal_value(envelopes[each.spec], each.payload))
             for each in command.jobs
         ]
         return replace(command, jobs=jobs)
 
-    def _declared(self, command: Any) -> Any:
+    def _seal_declared_fields(self, command: Any) -> Any:
         """Encrypt the fields that a resource type declares. The resource's name identifies its
         tenant."""
-        if self._raft.feature_level < DECLARED_SINCE[type(command)]:
+        if self._raft.feature_level < SEALED_SINCE_LEVEL[type(command)]:
             return command
-        carrier = next((name for name in ROW_FIELDS if getattr(command, name, None)), "")
-        thing = getattr(command, carrier) if carrier else command
-        content = {name: getattr(thing, name, None) for name in DECLARED[type(command)]}
+        row_field = next((name for name in ROW_FIELDS if getattr(command, name, None)), "")
+        target = getattr(command, row_field) if row_field else command
+        content = {name: getattr(target, name, None) for name in SEALED_FIELDS[type(command)]}
         content = {name: value for name, value in content.items() if value}
         if not content:  # Nothing is to be encrypted, so a node that lacks the key may go on.
             return command
-        envelopes = self.data_keys.sealing(f"{self.data_keys.owner_of(command.name)}.")
-        if envelopes is None and isinstance(thing, Hook | Rule) and not thing.tenant:
+        envelopes = self.data_keys.cipher_for_sealing(f"{self.data_keys.owner_of(command.name)}.")
+        if envelopes is None and isinstance(target, Hook | Rule) and not target.tenant:
             # A key without a tenant can define jobs for the queues of an encrypted tenant.
-            found = map(self.data_keys.sealing, queues_in(thing.job))
-            envelopes = next(filter(None, found), None)
-        thing = replace(thing, **{name: _sealed(envelopes, each) for name, each in content.items()})
-        return replace(command, **{carrier: thing}) if carrier else thing
+            queue_envelopes = map(self.data_keys.cipher_for_sealing, queues_in(target.job))
+            envelopes = next(filter(None, queue_envelopes), None)
+        target = replace(
+            target, **{name: _seal_field(envelopes, each) for name, each in content.items()}
+        )
+        return replace(command, **{row_field: target}) if row_field else target
 
     def _workflow(self, command: SubmitWorkflow) -> SubmitWorkflow:
         return replace(command, steps=tuple(map(self._step, command.steps)))
 
-    def _mark(self, command: MarkStep) -> MarkStep:
+    def _mark_step(self, command: MarkStep) -> MarkStep:
         """Encrypt the output that a user gives when marking a workflow step as completed, as if the
         step's job had returned it.
         """
         flow = self._tables.workflows.by_id.get(command.workflow_id)
         plans = () if flow is None or not command.output else flow.plans
-        place = next((n for n, plan in enumerate(plans) if plan.id == command.step), None)
-        if place is None:
+        step_index = next((n for n, plan in enumerate(plans) if plan.id == command.step), None)
+        if step_index is None:
             return replace(command, output=b"")
-        envelopes = self.data_keys.sealing(plans[place].spec.queue)
-        if envelopes is not None and any(plan.each == place for plan in plans):
+        envelopes = self.data_keys.cipher_for_sealing(plans[step_index].spec.queue)
+        if envelopes is not None and any(plan.each == step_index for plan in plans):
             return replace(command, output=envelopes.items(quoted(command.output)))
         output = command.output if envelopes is None else quoted(command.output)
-        return replace(command, output=_value(envelopes, output))
+        return replace(command, output=_seal_value(envelopes, output))
 
     def _step(self, step: StepPlan) -> StepPlan:
-        envelopes = self.data_keys.sealing(step.spec.queue)
+        envelopes = self.data_keys.cipher_for_sealing(step.spec.queue)
         if envelopes is None:
             step = replace(
                 step,
@@ -316,18 +332,22 @@ class Sealer:
     def _callback(self, callback: Callback | None) -> Callback | None:
         if callback is None:
             return None
-        envelopes = self.data_keys.sealing(callback.spec.queue)
+        envelopes = self.data_keys.cipher_for_sealing(callback.spec.queue)
         opening = callback.opening
         opening = escape_plaintext(opening) if envelopes is None else envelopes.opening(opening)
         on_success, on_failure = map(self._callback, (callback.on_success, callback.on_failure))
         return replace(callback, opening=opening, on_success=on_success, on_failure=on_failure)
 
     def _require_same_tenant(
-        self, job: c.PutSchedule | Callback, stored: views.ScheduleView | Callback | None, was: str
+        self,
+        job: c.PutSchedule | Callback,
+        stored: views.ScheduleView | Callback | None,
+        previous_queue: str,
     ) -> None:
         """Raise TenantsMixed if a changed schedule moves its job or a follow-up job out of an
-        encrypted tenant. `was` is the job's previous queue, or its parent's if the job is new."""
-        tenant = tenant_of(was)
+        encrypted tenant. `previous_queue` is the job's previous queue, or its parent's if the job
+        is new."""
+        tenant = tenant_of(previous_queue)
         if tenant_of(job.spec.queue) != tenant and self.data_keys.find(tenant) is not None:
             raise TenantsMixed(
                 f"The payloads of {tenant} are encrypted, so this schedule and its follow-up jobs "
@@ -336,37 +356,56 @@ class Sealer:
             )
         for name in ("on_success", "on_failure"):
             if (follow_up := getattr(job, name, None)) is not None:
-                before = getattr(stored, name, None)
-                self._require_same_tenant(follow_up, before, before.spec.queue if before else was)
+                stored_follow_up = getattr(stored, name, None)
+                self._require_same_tenant(
+                    follow_up,
+                    stored_follow_up,
+                    stored_follow_up.spec.queue if stored_follow_up else previous_queue,
+                )
 
     def _encrypt_question(
-        self, envelopes: Envelopes | None, asked: Question | None
+        self, envelopes: Envelopes | None, question: Question | None
     ) -> Question | None:
-        if asked is None:
+        if question is None:
             return None
-        asked = replace(asked, text=_text(envelopes, asked.text), note=_text(envelopes, asked.note))
+        question = replace(
+            question,
+            text=_seal_text(envelopes, question.text),
+            note=_seal_text(envelopes, question.note),
+        )
         if self._raft.feature_level < LEVEL_12:
-            return asked
-        schema, secret = _value(envelopes, asked.schema), _text(envelopes, asked.secret)
-        return replace(asked, schema=schema, secret=secret)
+            return question
+        schema, secret = (
+            _seal_value(envelopes, question.schema),
+            _seal_text(envelopes, question.secret),
+        )
+        return replace(question, schema=schema, secret=secret)
 
     def _changes(self, changes: JobChanges, queues: list[str]) -> JobChanges:
         """Encrypt a new payload for the jobs in `queues`, or drop it if none of them exists any
         more. Raises TenantsMixed if the change would cross the boundary of an encrypted tenant."""
         if not queues:
             return replace(changes, payload=None)
-        now = {tenant_of(queue) for queue in queues}
-        then = {tenant_of(changes.queue)} if changes.queue is not None else now
-        boxed = {tenant for tenant in now | then if self.data_keys.find(tenant) is not None}
-        if boxed and (then != now or (changes.payload is not None and len(now) > 1)):
+        old_tenants = {tenant_of(queue) for queue in queues}
+        new_tenants = {tenant_of(changes.queue)} if changes.queue is not None else old_tenants
+        encrypted_tenants = {
+            tenant
+            for tenant in old_tenants | new_tenants
+            if self.data_keys.find(tenant) is not None
+        }
+        if encrypted_tenants and (
+            new_tenants != old_tenants or (changes.payload is not None and len(old_tenants) > 1)
+        ):
             raise TenantsMixed(
-                f"the payloads of {min(boxed)} are encrypted: change this tenant's jobs in a "
-                "separate request, and keep them in the tenant's queues"
+                f"the payloads of {min(encrypted_tenants)} are encrypted: change this tenant's "
+                "jobs in a separate request, and keep them in the tenant's queues"
             )
         if changes.payload is None:
             return changes
-        envelopes = self.data_keys.sealing(f"{min(then)}.") if boxed else None
-        return replace(changes, payload=_value(envelopes, changes.payload))
+        envelopes = (
+            self.data_keys.cipher_for_sealing(f"{min(new_tenants)}.") if encrypted_tenants else None
+        )
+        return replace(changes, payload=_seal_value(envelopes, changes.payload))
 
     @property
     def _tables(self) -> Tables:
@@ -375,16 +414,16 @@ class Sealer:
     def _queue(self, job_id: int) -> str | None:
         tables = self._tables
         job = tables.jobs.get(job_id)
-        if job is None and (letter := tables.dead.get(job_id)) is not None:
-            job = letter.job
+        if job is None and (dead_letter := tables.dead.get(job_id)) is not None:
+            job = dead_letter.job
         return None if job is None else job.spec_row.spec.queue
 
     def _queues(self, command: c.RetryJobs) -> list[str]:
         return [*{queue for job_id in command.job_ids if (queue := self._queue(job_id))}]
 
-    def _of_job(self, job_id: int) -> Envelopes | None:
+    def _envelopes_of_job(self, job_id: int) -> Envelopes | None:
         queue = self._queue(job_id)
-        return DISCARDING_ENVELOPES if queue is None else self.data_keys.sealing(queue)
+        return DISCARDING_ENVELOPES if queue is None else self.data_keys.cipher_for_sealing(queue)
 
     def _output(
         self, job_id: int, envelopes: Envelopes | None, output: bytes | None
@@ -399,19 +438,19 @@ class Sealer:
         )
 
 
-def _value(envelopes: Envelopes | None, text: bytes) -> bytes:
+def _seal_value(envelopes: Envelopes | None, text: bytes) -> bytes:
     return escape_plaintext(text) if envelopes is None else envelopes.value(text)
 
 
-def _text(envelopes: Envelopes | None, text: str) -> str:
+def _seal_text(envelopes: Envelopes | None, text: str) -> str:
     return text if envelopes is None else envelopes.text(text)
 
 
-def _sealed(envelopes: Envelopes | None, content: Any) -> Any:
+def _seal_field(envelopes: Envelopes | None, content: Any) -> Any:
     if isinstance(content, tuple):
-        return tuple(_sealed(envelopes, each) for each in content)
+        return tuple(_seal_field(envelopes, each) for each in content)
     if isinstance(content, str):
-        return _text(envelopes, content)
+        return _seal_text(envelopes, content)
     if isinstance(content, Condition):
         if envelopes is None:
             return content
@@ -419,7 +458,7 @@ def _sealed(envelopes: Envelopes | None, content: Any) -> Any:
     return escape_plaintext(content) if envelopes is None else envelopes.items(content)
 
 
-def opened_row(data_keys: DataKeys, row: Row, tenant: str) -> Row:
+def decrypted_row(data_keys: DataKeys, row: Row, tenant: str) -> Row:
     """Return the row with its sealed fields decrypted, for the node's own use. Only the envelopes
     of this tenant are opened, or those of all tenants if it is "". Raises KeyMissing."""
     if not data_keys.is_on:
@@ -429,7 +468,7 @@ def opened_row(data_keys: DataKeys, row: Row, tenant: str) -> Row:
         if isinstance(value, tuple):
             return tuple(map(opened, value))
         if isinstance(value, str):
-            return data_keys.opened_text(value, tenant)
+            return data_keys.decrypt_text(value, tenant)
         if isinstance(value, Condition):
             return replace(value, value=_decode(opened(_encode(value.value))))
         return data_keys.decrypt(value, tenant)
@@ -452,7 +491,7 @@ def queues_in(definition: bytes) -> list[str]:
     return [job.queue for job in jobs]
 
 
-_SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
+_SEAL_METHODS: dict[type, Callable[[Sealer, Any], Any]] = {
     c.SubmitJobs: Sealer._groups,
     c.SubmitMixed: Sealer._groups,
     SubmitLinked: Sealer._groups,
@@ -478,6 +517,6 @@ _SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
     RemakeJobs: Sealer._encrypt_redefined,
     SubmitWorkflow: Sealer._workflow,
     SubmitDatedWorkflow: Sealer._workflow,
-    MarkStep: Sealer._mark,
-    **dict.fromkeys(DECLARED, Sealer._declared),
+    MarkStep: Sealer._mark_step,
+    **dict.fromkeys(SEALED_FIELDS, Sealer._seal_declared_fields),
 }

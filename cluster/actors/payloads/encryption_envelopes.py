@@ -36,22 +36,22 @@ MARK, LITERAL_MARK = b"qbox-", rb"qbox\u002d"  # In JSON, both spell the same st
 # object to which a field will be added, and text inside a JSON string.
 VALUE, PART, OPENING, TEXT = b"v", b"p", b"o", b"t"
 # The bytes of JSON syntax before and after each kind of envelope.
-AROUND = {VALUE: (1, 1), PART: (2, 2), OPENING: (2, 4), TEXT: (0, 0)}
-GONE = b"(encrypted with a key that was deleted)"
-CUT = b"(encrypted)"
-BOX_CHARS_MIN = 44  # A nonce, a tag and one byte in base64. Anything shorter is no envelope.
+SYNTAX_BYTES = {VALUE: (1, 1), PART: (2, 2), OPENING: (2, 4), TEXT: (0, 0)}
+KEY_DELETED_TEXT = b"(encrypted with a key that was deleted)"
+TRUNCATED_TEXT = b"(encrypted)"
+CIPHERTEXT_CHARS_MIN = 44  # A nonce, a tag and one byte in base64. Anything shorter is no envelope.
 
-_BOX = re.compile(
+_ENVELOPE = re.compile(
     rb"qbox-([vpot])(?::|(\\u003a))([a-z0-9][a-z0-9_-]{0,39}):([A-Za-z0-9+/]*={0,2})(;?)"
 )
-_NEEDS_NONE = re.compile(rb"[\s,\[\]]*")  # Bare list syntax, which needs no encryption.
+_LIST_SYNTAX = re.compile(rb"[\s,\[\]]*")  # Bare list syntax, which needs no encryption.
 
-_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_decode_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _encode = msgspec.json.Encoder().encode
-_text = msgspec.json.Decoder(str).decode
+_decode_text = msgspec.json.Decoder(str).decode
 
 # Returns a tenant's cipher, or None if its key was deleted. Its exceptions propagate.
-Find = Callable[[str], "Envelopes | None"]
+CipherLookup = Callable[[str], "Envelopes | None"]
 
 
 class Envelopes:
@@ -72,7 +72,7 @@ class Envelopes:
         """Encrypt like `value`, but each item of a list separately, so that a workflow can iterate
         over the list."""
         try:
-            return b"[%b]" % b",".join(self.value(bytes(item)) for item in _items(text))
+            return b"[%b]" % b",".join(self.value(bytes(item)) for item in _decode_items(text))
         except (msgspec.DecodeError, RecursionError):
             return self.value(text)
 
@@ -82,10 +82,10 @@ class Envelopes:
         """
         if len(texts) == 1:
             return (self.value(texts[0]),)
-        if all(map(_NEEDS_NONE.fullmatch, texts)):
+        if all(map(_LIST_SYNTAX.fullmatch, texts)):
             return tuple(texts)
         envelopes = [self._envelope(PART, text) for text in texts]
-        middle = (b',"%b",' % box for box in envelopes[1:-1])
+        middle = (b',"%b",' % ciphertext for ciphertext in envelopes[1:-1])
         return (b'["%b",' % envelopes[0], *middle, b',"%b"]' % envelopes[-1])
 
     def opening(self, text: bytes) -> bytes:
@@ -105,11 +105,11 @@ class Envelopes:
         sealed = self._cipher.encrypt(text, [kind, self._tenant, nonce])
         return b"qbox-%b:%b:%b;" % (kind, self._tenant, b64encode(nonce + sealed))
 
-    def decrypt(self, kind: bytes, box: bytes) -> bytes | None:
+    def decrypt(self, kind: bytes, ciphertext: bytes) -> bytes | None:
         """Decrypt an envelope. Return None if its key, kind or tenant does not match."""
         from cryptography.exceptions import InvalidTag
 
-        data = b64decode(box)
+        data = b64decode(ciphertext)
         nonce, sealed = data[:NONCE_BYTES], data[NONCE_BYTES:]
         try:
             return self._cipher.decrypt(sealed, [kind, self._tenant, nonce])
@@ -139,34 +139,36 @@ def escape_plaintext(text: bytes) -> bytes:
     return text.replace(MARK, LITERAL_MARK) if MARK in text else text
 
 
-def decrypt_envelopes(text: bytes, find: Find) -> bytes:
+def decrypt_envelopes(text: bytes, find: CipherLookup) -> bytes:
     """Decrypt all envelopes in JSON text. Decrypted content is escaped, so this can safely be
     repeated when a response passes through several nodes."""
     if MARK not in text:
         return text
     parts: list[bytes] = []
-    at = 0
-    for found in _BOX.finditer(text):
-        kind, is_data, tenant, box, end = found.groups()
-        if len(box) < BOX_CHARS_MIN:
+    offset = 0
+    for envelope_match in _ENVELOPE.finditer(text):
+        kind, is_data, tenant, ciphertext, terminator = envelope_match.groups()
+        if len(ciphertext) < CIPHERTEXT_CHARS_MIN:
             continue
         envelopes = find(tenant.decode())
-        plain = envelopes.decrypt(kind, box) if envelopes is not None and end else None
-        before, behind = AROUND[kind] if plain is not None else (0, 0)
+        plain = (
+            envelopes.decrypt(kind, ciphertext) if envelopes is not None and terminator else None
+        )
+        before, after = SYNTAX_BYTES[kind] if plain is not None else (0, 0)
         if plain is None:
-            plain = GONE if end else CUT
-        elif kind == OPENING and text[found.end() + 3 : found.end() + 4] == b"}":
-            plain, behind = plain.removesuffix(b","), behind - 1  # No field was added.
+            plain = KEY_DELETED_TEXT if terminator else TRUNCATED_TEXT
+        elif kind == OPENING and text[envelope_match.end() + 3 : envelope_match.end() + 4] == b"}":
+            plain, after = plain.removesuffix(b","), after - 1  # No field was added.
         elif is_data or kind == TEXT:
             plain = with_placeholders_quoted(quoted(plain))
-        parts += (text[at : found.start() - before], escape_plaintext(plain))
-        at = found.end() + behind
-    parts.append(text[at:])
+        parts += (text[offset : envelope_match.start() - before], escape_plaintext(plain))
+        offset = envelope_match.end() + after
+    parts.append(text[offset:])
     return b"".join(parts)
 
 
-def opened_text(text: str, find: Find) -> str:
+def opened_text(text: str, find: CipherLookup) -> str:
     """Decrypt all envelopes in a plain text, such as an error message."""
     if "qbox-" not in text:
         return text
-    return _text(decrypt_envelopes(_encode(text), find))
+    return _decode_text(decrypt_envelopes(_encode(text), find))

@@ -27,9 +27,9 @@ class StateScanError(Exception):
 
 
 async def used_files(
-    raft: RaftState, opened: Callable[[bytes], bytes] | None, files: Collection[str]
+    raft: RaftState, decrypt: Callable[[bytes], bytes] | None, files: Collection[str]
 ) -> set[str]:
-    """Return those of `files` (ids of 32 hex digits) that the state refers to. `opened` decrypts
+    """Return those of `files` (ids of 32 hex digits) that the state refers to. `decrypt` decrypts
     envelopes. Raises StateScanError."""
     await raft.before_fork()
     reader, writer = os.pipe()
@@ -39,7 +39,7 @@ async def used_files(
         if not child:
             wanted = {each.encode() for each in files}
             run_child(
-                lambda: _write_result(_scan(raft.snapshot(), opened, wanted, parent), writer),
+                lambda: _write_result(_scan(raft.snapshot(), decrypt, wanted, parent), writer),
                 writer,
             )
     finally:
@@ -57,7 +57,7 @@ async def used_files(
 
 def _scan(
     records: Iterable[bytes],
-    opened: Callable[[bytes], bytes] | None,
+    decrypt: Callable[[bytes], bytes] | None,
     wanted: set[bytes],
     parent: int,
 ) -> set[bytes]:
@@ -68,18 +68,18 @@ def _scan(
                 "the node's process has exited, so its child process stops scanning the state "
                 "for references to stored files"
             )
-        text = opened(record) if opened is not None and MARK in record else record
+        text = decrypt(record) if decrypt is not None and MARK in record else record
         found.update(wanted.intersection(_FILE.findall(text)))
     return found
 
 
 def _write_result(found: set[bytes], pipe: int) -> None:
-    left = memoryview(b"".join(found) + END)
-    while left:
-        left = left[os.write(pipe, left) :]
+    unwritten = memoryview(b"".join(found) + END)
+    while unwritten:
+        unwritten = unwritten[os.write(pipe, unwritten) :]
 
 
 def _read_result(reader: int, child: int) -> tuple[bytes, int]:
-    with os.fdopen(reader, "rb") as answers:
-        output = answers.read()
+    with os.fdopen(reader, "rb") as pipe_file:
+        output = pipe_file.read()
     return output, os.waitpid(child, 0)[1]

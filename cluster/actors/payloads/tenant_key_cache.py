@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from cluster.actors.payloads.encryption_envelopes import (
     KEY_BYTES,
+    CipherLookup,
     Envelopes,
-    Find,
     decrypt_envelopes,
     opened_text,
 )
@@ -42,7 +42,7 @@ def tenant_of(name: str) -> str:
     return tenant if dot else NO_TENANT
 
 
-def place_of(tenant: str) -> str:
+def associated_data_of(tenant: str) -> str:
     """Return the associated data that binds a wrapped key to its tenant."""
     return f"payload key {tenant}"
 
@@ -54,7 +54,7 @@ class DataKeys:
     def __init__(self, raft: RaftState, keys: TenantKeys) -> None:
         self._raft = raft
         self._keys = keys
-        self._known: dict[str, tuple[PayloadKey, Envelopes]] = {}
+        self._cache: dict[str, tuple[PayloadKey, Envelopes]] = {}
         # (API key version, tenants with API keys)
         self._tenants: tuple[object, set[str]] = None, set()
 
@@ -62,7 +62,7 @@ class DataKeys:
     def is_on(self) -> bool:
         return len(self._raft.state.tables.payload_keys) > 0
 
-    def wrapping(self, tenant: str) -> Encryption:
+    def wrapping_key(self, tenant: str) -> Encryption:
         return self._keys.find(tenant)
 
     def find(self, tenant: str) -> Envelopes | None:
@@ -70,14 +70,14 @@ class DataKeys:
         KeyMissing."""
         row = self._raft.state.tables.payload_keys.find(tenant)
         if row is None or not row.box:
-            self._known.pop(tenant, None)
+            self._cache.pop(tenant, None)
             return None
-        known = self._known.get(tenant)
-        if known is None or known[0] is not row:
-            known = self._known[tenant] = row, self._unwrapped(row)
-        return known[1]
+        cached = self._cache.get(tenant)
+        if cached is None or cached[0] is not row:
+            cached = self._cache[tenant] = row, self._unwrapped(row)
+        return cached[1]
 
-    def sealing(self, name: str) -> Envelopes | None:
+    def cipher_for_sealing(self, name: str) -> Envelopes | None:
         """Return the cipher for new data in this queue or event, or None if that is not encrypted.
         Raises KeyMissing."""
         tenant = tenant_of(name)
@@ -90,11 +90,11 @@ class DataKeys:
         tenant, tables = tenant_of(name), self._raft.state.tables
         if tables.payload_keys.find(tenant) is not None:
             return tenant
-        if self._tenants[0] is not tables.keys.mark:
-            self._tenants = tables.keys.mark, {row.tenant for row in tables.keys.rows()}
+        if self._tenants[0] is not tables.keys.cache_token:
+            self._tenants = tables.keys.cache_token, {row.tenant for row in tables.keys.rows()}
         return tenant if tenant in self._tenants[1] else NO_TENANT
 
-    def lacks(self, name: str) -> bool:
+    def lacks_key(self, name: str) -> bool:
         """Return whether this node cannot decrypt the queue's payloads, and log the reason if
         so."""
         try:
@@ -111,25 +111,27 @@ class DataKeys:
         KeyMissing."""
         return decrypt_envelopes(text, self._key_finder(tenant))
 
-    def opened_text(self, text: str, tenant: str = "") -> str:
+    def decrypt_text(self, text: str, tenant: str = "") -> str:
         return opened_text(text, self._key_finder(tenant))
 
-    def _key_finder(self, tenant: str) -> Find:
+    def _key_finder(self, tenant: str) -> CipherLookup:
         return self.find if not tenant else lambda name: self.find(name) if name == tenant else None
 
     def _unwrapped(self, row: PayloadKey) -> Envelopes:
         tenant, wrapping = row.tenant, self._keys.find(row.tenant)
-        lacks = (
+        missing_key_message = (
             f"this node lacks the key that the payloads of {tenant} are encrypted with: add its "
             f"line `{tenant}=...` to encryption_key_file, as other nodes have it"
         )
         if not wrapping.is_on:
-            raise KeyMissing(lacks)
+            raise KeyMissing(missing_key_message)
         try:
-            key = wrapping.open(row.box, place_of(tenant))
+            key = wrapping.open(row.box, associated_data_of(tenant))
             return Envelopes(tenant, key[:KEY_BYTES])
         except ImportError:
             message = "this node lacks the package cryptography: install quorate[secrets]"
             raise KeyMissing(message) from None
         except CannotEncrypt as error:
-            raise KeyMissing(str(error) if "package" in str(error) else lacks) from None
+            raise KeyMissing(
+                str(error) if "package" in str(error) else missing_key_message
+            ) from None

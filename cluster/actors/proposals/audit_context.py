@@ -16,7 +16,7 @@ from cluster.machine.feature_level_support import LEVEL_9
 # The caller of the current API request. Empty if authentication is off.
 SIGNER: ContextVar[str] = ContextVar("signer", default="")
 # The number of jobs that the request affects, if it needs several commands.
-JOBS: ContextVar[int] = ContextVar("jobs", default=0)
+AUDITED_JOB_COUNT: ContextVar[int] = ContextVar("jobs", default=0)
 
 # The JSON definition of the object that the command deletes or replaces.
 DEFINITION: ContextVar[bytes] = ContextVar("definition", default=b"")
@@ -29,7 +29,7 @@ def signed(command: Command) -> Command:
     signer = SIGNER.get()
     if not signer or type(command) not in AUDITED:
         return command
-    return Signed(signer, _encode(command), JOBS.get(), DEFINITION.get())
+    return Signed(signer, _encode(command), AUDITED_JOB_COUNT.get(), DEFINITION.get())
 
 
 @contextmanager
@@ -44,13 +44,16 @@ def replacing(definition: Callable[[], bytes], level: int) -> Iterator[None]:
 
 
 @contextmanager
-def one_entry(jobs: int, level: int) -> Iterator[Callable[[Sequence[int]], None]]:
+def single_audit_entry(jobs: int, level: int) -> Iterator[Callable[[Sequence[int]], None]]:
     """Record one audit entry for a request that affects `jobs` jobs through several commands.
 
     Call the yielded function with each command's result codes. After the first command that has an
     effect, later commands are no longer audited.
     """
-    signer, asked = SIGNER.set(SIGNER.get()), JOBS.set(jobs if level >= LEVEL_9 else 0)
+    signer_token, jobs_token = (
+        SIGNER.set(SIGNER.get()),
+        AUDITED_JOB_COUNT.set(jobs if level >= LEVEL_9 else 0),
+    )
 
     def record_codes(codes: Sequence[int]) -> None:
         if not all(codes):
@@ -59,5 +62,5 @@ def one_entry(jobs: int, level: int) -> Iterator[Callable[[Sequence[int]], None]
     try:
         yield record_codes
     finally:
-        SIGNER.reset(signer)
-        JOBS.reset(asked)
+        SIGNER.reset(signer_token)
+        AUDITED_JOB_COUNT.reset(jobs_token)

@@ -16,11 +16,11 @@ CONFIRM_MS = 2_000  # Much longer than an election. A timeout means that there i
 class LeadershipProof:
     """Makes reads of the local state linearizable.
 
-    Create the proof before reading. Once `is_given` is True, the reads were at least as new as the
+    Create the proof before reading. Once `is_proven` is True, the reads were at least as new as the
     proof's creation, because this node led in the same term before and after them.
     """
 
-    __slots__ = ("_entries", "_epoch", "_is_given", "_proposer", "_raft")
+    __slots__ = ("_batches_at_start", "_epoch", "_is_proven", "_proposer", "_raft")
 
     def __init__(self, raft: RaftState, proposer: Proposer) -> None:
         """Start the proof. Raises NotLeader on a follower."""
@@ -29,14 +29,14 @@ class LeadershipProof:
         self._raft = raft
         self._proposer = proposer
         self._epoch = raft.epoch
-        self._entries = proposer.batches_total
-        self._is_given = False
+        self._batches_at_start = proposer.batches_total
+        self._is_proven = False
 
     @property
-    def is_given(self) -> bool:
+    def is_proven(self) -> bool:
         """Whether leadership is proven. Committing an entry that was proposed after the proof began
         is enough, so writes need no extra round trip."""
-        return self._is_given or (self._has_committed and self._raft.epoch == self._epoch)
+        return self._is_proven or (self._has_committed and self._raft.epoch == self._epoch)
 
     @property
     def has_committed_in_epoch(self) -> bool:
@@ -47,11 +47,11 @@ class LeadershipProof:
 
     @property
     def _has_committed(self) -> bool:
-        return self._proposer.committed_batch > self._entries
+        return self._proposer.committed_batch > self._batches_at_start
 
     def mark_proven(self) -> None:
         """Mark leadership as proven, because the consensus layer itself carried out the request."""
-        self._is_given = True
+        self._is_proven = True
 
     async def confirm(self) -> None:
         """Confirm leadership with a majority, unless it is already proven.
@@ -60,11 +60,11 @@ class LeadershipProof:
         re-elected meanwhile and has committed an entry, which may have held the request's
         command.
         """
-        if self.is_given:
+        if self.is_proven:
             return
         if self._has_committed:
             raise OutcomeUnknown
         await self._raft.read_index(CONFIRM_MS)
         if not self._raft.is_leader or self._raft.epoch != self._epoch:
             raise NotLeader(self._raft.leader_http)
-        self._is_given = True
+        self._is_proven = True

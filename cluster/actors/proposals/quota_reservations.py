@@ -26,15 +26,15 @@ class QuotaReservations:
 
     def __init__(self) -> None:
         self._counts: dict[str, int] = {}
-        self._ended = asyncio.Event()
+        self._released = asyncio.Event()
 
     @asynccontextmanager
     async def reserved(self, quotas: Sequence[Quota]) -> AsyncIterator[None]:
         """Wait for the quotas and reserve them for the block. A caller that already holds a
         reservation must not use this, because it could wait for itself."""
         while not self.try_reserve(quotas):
-            self._ended.clear()
-            await self._ended.wait()
+            self._released.clear()
+            await self._released.wait()
         try:
             yield
         finally:
@@ -58,6 +58,6 @@ class QuotaReservations:
     def end(self, quotas: Sequence[Quota]) -> None:
         """Release a reservation."""
         for name, wanted, _ in quotas:
-            if left := self._counts.pop(name, 0) - wanted:
-                self._counts[name] = left
-            self._ended.set()
+            if still_reserved := self._counts.pop(name, 0) - wanted:
+                self._counts[name] = still_reserved
+            self._released.set()

@@ -38,7 +38,7 @@ class Planner:
         self._raft = raft
         self._clock = clock
         # One thread at a time, or they would starve the event loop.
-        self._searching = asyncio.Lock()
+        self._search_lock = asyncio.Lock()
 
     @property
     def calendars(self) -> Calendars:
@@ -59,10 +59,12 @@ class Planner:
         """
         await asyncio.sleep(0)  # The caller may have spent a long time parsing a large plan.
         if not may_omit(plan):
-            return _put(plan, schedule_id, now_ms, self.calendars)
+            return _validate_plan(plan, schedule_id, now_ms, self.calendars)
         with self._unless_time_set_back():
-            async with self._searching:
-                return await asyncio.to_thread(_put, plan, schedule_id, now_ms, self.calendars)
+            async with self._search_lock:
+                return await asyncio.to_thread(
+                    _validate_plan, plan, schedule_id, now_ms, self.calendars
+                )
 
     async def preview(
         self, plan: Plan, schedule_id: str, after_ms: int, count: int, omitted: bool = False
@@ -71,12 +73,14 @@ class Planner:
         With `omitted`, occurrences that the plan's exceptions take out are listed and counted as
         well."""
         slices, found = Slices(self._clock), list[Occurrence | Omitted]()
-        coming = walk_in_steps(plan, schedule_id, after_ms, self.calendars, jumps=not omitted)
-        for steps, what in enumerate(coming):
+        upcoming = walk_in_steps(
+            plan, schedule_id, after_ms, self.calendars, skip_omitted=not omitted
+        )
+        for steps, occurrence in enumerate(upcoming):
             if len(found) == count or steps == STEPS_MAX:
                 return found, False
-            if what is not None and (omitted or isinstance(what, Occurrence)):
-                found.append(what)
+            if occurrence is not None and (omitted or isinstance(occurrence, Occurrence)):
+                found.append(occurrence)
             await slices.step()
         return found, True
 
@@ -86,14 +90,14 @@ class Planner:
         """Return up to `count_max` occurrences in [from_ms, until_ms), and whether these are
         all."""
         slices, found = Slices(self._clock), list[int]()
-        coming = walk_in_steps(plan, schedule_id, from_ms - 1, self.calendars)
-        for steps, what in enumerate(coming):
-            if what is not None and what.nominal_ms >= until_ms:
+        upcoming = walk_in_steps(plan, schedule_id, from_ms - 1, self.calendars)
+        for steps, occurrence in enumerate(upcoming):
+            if occurrence is not None and occurrence.nominal_ms >= until_ms:
                 break
-            if (what is not None and len(found) == count_max) or steps == STEPS_MAX:
+            if (occurrence is not None and len(found) == count_max) or steps == STEPS_MAX:
                 return found, False
-            if isinstance(what, Occurrence):
-                found.append(what.nominal_ms)
+            if isinstance(occurrence, Occurrence):
+                found.append(occurrence.nominal_ms)
             await slices.step()
         return found, True
 
@@ -122,7 +126,7 @@ class Planner:
             raise NotLeader(None)
 
 
-def _put(
+def _validate_plan(
     plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars
 ) -> tuple[Plan, Occurrence | None]:
     checked = check(plan, schedule_id, now_ms, calendars)

@@ -20,7 +20,7 @@ TOGETHER_MAX = 32
 STEPS_MAX = 50  # Search steps per schedule. A calendar with many holidays may need thousands.
 
 
-class PromptLauncher:
+class FastPathLauncher:
     """Proposes the launches of due schedules together with the timekeeper's entry."""
 
     def __init__(
@@ -38,26 +38,26 @@ class PromptLauncher:
             return
         state = self._raft.state
         now_ms = max(self._clock.now_ms(), state.now_ms)
-        before, self._tried = self._tried, set()
-        for schedule_id in state.timers.schedules_next(now_ms, TOGETHER_MAX):
+        previously_tried, self._tried = self._tried, set()
+        for schedule_id in state.timers.next_due_schedules(now_ms, TOGETHER_MAX):
             row = state.tables.schedules.get(schedule_id)
             if row is None:
                 continue
             self._tried.add((row.id, row.next_fire_ms))
-            if (row.id, row.next_fire_ms) in before:
+            if (row.id, row.next_fire_ms) in previously_tried:
                 continue  # The last try is slow or was rejected. Leave it to the scheduler.
             decision = self._decided(row, now_ms)
             if decision is None:
                 continue
-            parts: list[Proposal] = [(command_of(row, decision, ""), None)]
-            if len(decision.launches) == 1 and not decision.late and self._starts(row):
-                parts += self._immediate.assign_scheduled_run(row.id, row.spec)
+            proposals: list[Proposal] = [(command_of(row, decision, ""), None)]
+            if len(decision.launches) == 1 and not decision.late and self._may_start_now(row):
+                proposals += self._immediate.assign_scheduled_run(row.id, row.spec)
             try:
-                self._proposer.propose_together(parts)
+                self._proposer.propose_together(proposals)
             except (NotLeader, Overloaded) as error:
-                for _, taker in parts:
-                    if taker is not None:
-                        taker.on_failed(error)
+                for _, callback in proposals:
+                    if callback is not None:
+                        callback.on_failed(error)
                 return
 
     def _decided(self, row: ScheduleRow, now_ms: int) -> Decision | None:
@@ -72,7 +72,7 @@ class PromptLauncher:
             pass  # The scheduler hits the same error and logs it.
         return None
 
-    def _starts(self, row: ScheduleRow) -> bool:
+    def _may_start_now(self, row: ScheduleRow) -> bool:
         """Return whether the overlap policy lets the schedule's next job start at once."""
         tables = self._raft.state.tables
         if row.id in tables.schedule_workflows.by_id:

@@ -25,7 +25,7 @@ from cluster.machine.commands import ReplanSchedule, SetReleases
 from cluster.machine.effects import Effects
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import RELEASES, Calendars, Occurrence, TimingError, search
-from cluster.policy.timing.tzdata_and_calendar_versions import Basis, Change
+from cluster.policy.timing.tzdata_and_calendar_versions import InputVersions, VersionChange
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.replanner")
@@ -73,26 +73,30 @@ class Replanner(Actor):
                 self._raft.state.needs_replan
             ):  # Schedules that changed during a pass stay in this set.
                 await self._replan_after_setback()
-            while (change := self._change()) is not None:
-                await self._follow(change)
+            while (change := self._pending_change()) is not None:
+                await self._apply_change(change)
         except (NotLeader, OutcomeUnknown, Overloaded):
             # This node may still lead, so retry. Otherwise the next leader continues.
             asyncio.get_running_loop().call_later(RETRY_S, self._wake)
 
-    def _basis(self) -> Basis:
+    def _basis(self) -> InputVersions:
         rows = self._raft.state.tables.calendars.values()
-        return Basis.of(self._releases, {row.name: row.version for row in rows})
+        return InputVersions.of(self._releases, {row.name: row.version for row in rows})
 
-    def _change(self) -> Change | None:
+    def _pending_change(self) -> VersionChange | None:
         """Return which calendars and time zone or cron libraries have changed since the schedules'
         fire times were computed, or None if none has.
         """
-        known = self._raft.state.releases
+        stored_basis = self._raft.state.library_releases
         basis = self._basis()
-        return None if known == basis.text else Change.between(Basis.read(known), basis)
+        return (
+            None
+            if stored_basis == basis.text
+            else VersionChange.between(InputVersions.read(stored_basis), basis)
+        )
 
-    async def _follow(self, change: Change) -> None:
-        basis, known = self._basis(), self._raft.state.releases
+    async def _apply_change(self, change: VersionChange) -> None:
+        basis, stored_basis = self._basis(), self._raft.state.library_releases
         scanned = 0
         if change:
             scanned = await self._replan_all(change)
@@ -103,7 +107,7 @@ class Replanner(Actor):
         if scanned:
             log.warning(
                 "recomputed the next run of %d of %d schedules with %s (before: %s)",
-                self._replanned, scanned, basis.text, known or "unknown",
+                self._replanned, scanned, basis.text, stored_basis or "unknown",
             )  # fmt: skip
         self._replanned = 0
 
@@ -111,36 +115,38 @@ class Replanner(Actor):
 
     async def _replan_after_setback(self) -> None:
         """Recompute the next occurrence of schedules that had advanced with the wrong time."""
-        state, slices, found = self._raft.state, Slices(self._clock), 0
+        state, slices, replanned = self._raft.state, Slices(self._clock), 0
         for schedule_id in list(state.needs_replan):
             row = state.tables.schedules.get(schedule_id)
             if row is None or schedule_id not in state.needs_replan:
                 continue
-            known = (row.version, row.next_fire_ms)
+            expected = (row.version, row.next_fire_ms)
             try:
-                following = await self._first(row, views.calendar_days(state), slices)
+                next_occurrence = await self._next_occurrence(
+                    row, views.calendar_days(state), slices
+                )
             except TimingError as error:
                 log.error(
                     "schedule %s will not fire again, because its next run cannot be computed: %s",
                     schedule_id,
                     error,
                 )
-                following = None
-            if (row.version, row.next_fire_ms) == known and schedule_id in state.needs_replan:
-                await self._propose(_replanning(row, following, TIME_REASON))
-                found += 1
+                next_occurrence = None
+            if (row.version, row.next_fire_ms) == expected and schedule_id in state.needs_replan:
+                await self._propose(_replan_command(row, next_occurrence, TIME_REASON))
+                replanned += 1
         await self._await_proposals()
         log.warning(
             "recomputed the next run of %d schedules, because the cluster's time was set back",
-            found,
+            replanned,
         )
 
     # -- one pass over all schedules -------------------------------------------------------------
 
-    async def _replan_all(self, change: Change) -> int:
+    async def _replan_all(self, change: VersionChange) -> int:
         """Replan all schedules that the change affects, and return their number."""
         slices, scanned, due = Slices(self._clock), 0, list[str]()
-        for schedule_id in self._ids(change):
+        for schedule_id in self._affected_ids(change):
             await slices.step()
             row = self._row(schedule_id)
             if row is not None and change.affects(row.plan):
@@ -155,7 +161,7 @@ class Replanner(Actor):
         await self._await_proposals()
         return scanned
 
-    def _ids(self, change: Change) -> Iterator[str]:
+    def _affected_ids(self, change: VersionChange) -> Iterator[str]:
         """Yield the ids of schedules that the change may affect. Tolerates concurrent changes."""
         tables = self._raft.state.tables
         if not (change.tzdata or change.cron):
@@ -176,15 +182,15 @@ class Replanner(Actor):
         row = self._raft.state.tables.schedules.get(schedule_id)
         return row if row is not None and row.next_fire_ms else None
 
-    async def _replan(self, row: ScheduleRow, change: Change, slices: Slices) -> bool:
+    async def _replan(self, row: ScheduleRow, change: VersionChange, slices: Slices) -> bool:
         """Replan one schedule. Return False if it is due or has changed, and must be tried
         again."""
         if row.id in self._raft.state.due_schedules:
             return False
-        known = (row.version, row.next_fire_ms, row.next_nominal_ms)
+        expected = (row.version, row.next_fire_ms, row.next_nominal_ms)
         calendars = views.calendar_days(self._raft.state)
         try:
-            following = await self._first(row, calendars, slices)
+            next_occurrence = await self._next_occurrence(row, calendars, slices)
         except TimingError as error:
             log.error(
                 "schedule %s keeps its planned next run, because a new one cannot be computed: %s",
@@ -192,15 +198,19 @@ class Replanner(Actor):
                 error,
             )
             return True
-        now = self._row(row.id)
-        if now is None or (now.version, now.next_fire_ms, now.next_nominal_ms) != known:
-            return now is None  # It was launched or changed meanwhile.
-        command = _replanning(row, following, change.reason)
-        if (command.next_fire_ms, command.next_nominal_ms) != known[1:]:
+        current_row = self._row(row.id)
+        if (
+            current_row is None
+            or (current_row.version, current_row.next_fire_ms, current_row.next_nominal_ms)
+            != expected
+        ):
+            return current_row is None  # It was launched or changed meanwhile.
+        command = _replan_command(row, next_occurrence, change.reason)
+        if (command.next_fire_ms, command.next_nominal_ms) != expected[1:]:
             await self._propose(command)
         return True
 
-    async def _first(
+    async def _next_occurrence(
         self, row: ScheduleRow, calendars: Calendars, slices: Slices
     ) -> Occurrence | None:
         return await slices.run(search(row.plan, row.id, row.accounted_ms, calendars))
@@ -218,7 +228,9 @@ class Replanner(Actor):
         await asyncio.gather(*in_flight)
 
 
-def _replanning(row: ScheduleRow, following: Occurrence | None, reason: str) -> ReplanSchedule:
-    fire_ms = following.fire_ms if following is not None else 0
-    nominal_ms = following.nominal_ms if following is not None else 0
+def _replan_command(
+    row: ScheduleRow, next_occurrence: Occurrence | None, reason: str
+) -> ReplanSchedule:
+    fire_ms = next_occurrence.fire_ms if next_occurrence is not None else 0
+    nominal_ms = next_occurrence.nominal_ms if next_occurrence is not None else 0
     return ReplanSchedule(row.id, row.version, row.next_fire_ms, fire_ms, nominal_ms, reason)

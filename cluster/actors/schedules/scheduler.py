@@ -40,11 +40,11 @@ from cluster.schedule_timing_types import Missed
 
 log = logging.getLogger("quorate.scheduler")
 
-NO_ROOM = "quota"
+QUOTA_REASON = "quota"
 
 RETRY_S = 0.2
-PORTION_MAX = 400  # Launches per proposal. Applying this many takes a few milliseconds.
-IN_FLIGHT_MAX = 2 * PORTION_MAX  # One batch is prepared while another commits.
+BATCH_MAX = 400  # Launches per proposal. Applying this many takes a few milliseconds.
+IN_FLIGHT_MAX = 2 * BATCH_MAX  # One batch is prepared while another commits.
 TURN_STEPS = 200  # Search steps for one schedule before the next gets its turn.
 # All due schedules share this budget of search steps, so that thousands recover within seconds
 # after a long outage. Counts of missed runs that exceed it are lower bounds.
@@ -74,16 +74,16 @@ class Scheduler(Actor):
         self._clock = clock
         # OrderedDict, because a plain dict is slow to find its first entry after many deletions.
         self._due: OrderedDict[str, None] = OrderedDict()
-        self._long: deque[PendingDecision] = deque()
-        self._portion: dict[str, FireSchedule] = {}  # decided, not proposed yet
+        self._slow_decisions: deque[PendingDecision] = deque()
+        self._batch: dict[str, FireSchedule] = {}  # decided, not proposed yet
         self._in_flight: dict[asyncio.Future[Result], int] = {}  # with the number of launches
         raft.on_effects(self._on_effects, "schedules_due")
 
     async def on_start(self) -> None:
         """Load the due schedules, which the previous leader may not have launched."""
         self._in_flight.clear()
-        self._portion.clear()
-        self._long.clear()
+        self._batch.clear()
+        self._slow_decisions.clear()
         self._due = OrderedDict(self._raft.state.due_schedules)
         self.tell(None)
 
@@ -109,20 +109,20 @@ class Scheduler(Actor):
 
     async def receive(self, message: Any) -> None:
         slices = Slices(self._clock)
-        while self._due or self._long or self._portion:
-            if len(self._portion) >= PORTION_MAX or (self._portion and not self._due):
+        while self._due or self._slow_decisions or self._batch:
+            if len(self._batch) >= BATCH_MAX or (self._batch and not self._due):
                 await self._propose()
                 continue
-            case = self._begin() if self._due else self._long.popleft()
-            if case is not None:
-                await self._continue(case, slices)
+            pending = self._begin_decision() if self._due else self._slow_decisions.popleft()
+            if pending is not None:
+                await self._continue_decision(pending, slices)
 
-    def _begin(self) -> PendingDecision | None:
+    def _begin_decision(self) -> PendingDecision | None:
         schedule_id, _ = self._due.popitem(last=False)
         row = self._due_row(schedule_id)
         if row is None:
             return None
-        waiting = len(self._due) + len(self._long) + 1
+        waiting = len(self._due) + len(self._slow_decisions) + 1
         counted_max = min(max(STEPS_SHARED // waiting, STEPS_MIN), COUNTED_MAX)
         work = decision_of(self._raft.state, row, self._now_ms(), counted_max)
         return PendingDecision(row.id, row.version, row.next_fire_ms, work)
@@ -137,59 +137,59 @@ class Scheduler(Actor):
     def _now_ms(self) -> int:
         return max(self._clock.now_ms(), self._raft.state.now_ms)
 
-    async def _continue(self, case: PendingDecision, slices: Slices) -> None:
+    async def _continue_decision(self, pending: PendingDecision, slices: Slices) -> None:
         try:
             for _ in range(TURN_STEPS):
-                next(case.work)
+                next(pending.work)
                 await slices.step()
         except StopIteration as done:
             await slices.step()
-            self._launch(case, done.value, "")
+            self._launch(pending, done.value, "")
         except (ValueError, ArithmeticError, LookupError) as error:
             # A TimingError or a bug. Launch this run and end the schedule, because raising would
             # crash every leader in turn.
             log.error(
                 "schedule %s will not fire again, because its next run cannot be computed: %s",
-                case.schedule_id,
+                pending.schedule_id,
                 error,
             )
-            self._launch(case, None, f"broken: {error}")
+            self._launch(pending, None, f"broken: {error}")
         else:
-            self._long.append(case)
+            self._slow_decisions.append(pending)
 
     # -- launching -------------------------------------------------------------------------------
 
-    def _launch(self, case: PendingDecision, decision: Decision | None, ended: str) -> None:
-        row = self._due_row(case.schedule_id)
+    def _launch(self, pending: PendingDecision, decision: Decision | None, end_reason: str) -> None:
+        row = self._due_row(pending.schedule_id)
         if row is None:
             return
-        if (row.version, row.next_fire_ms) != (case.version, case.fire_ms):
+        if (row.version, row.next_fire_ms) != (pending.version, pending.fire_ms):
             self._enqueue((row.id,))  # it changed meanwhile, and is due again
             return
-        self._portion[row.id] = command_of(row, decision, ended)
+        self._batch[row.id] = command_of(row, decision, end_reason)
 
     async def _propose(self) -> None:
         """Propose the decided launches together."""
-        while sum(self._in_flight.values()) + len(self._portion) > IN_FLIGHT_MAX:
+        while sum(self._in_flight.values()) + len(self._batch) > IN_FLIGHT_MAX:
             await asyncio.wait(self._in_flight, return_when=asyncio.FIRST_COMPLETED)
-        portion, self._portion = self._portion, {}
+        batch, self._batch = self._batch, {}
         try:
-            future = self._proposer.propose_all(tuple(portion.values()))
+            future = self._proposer.propose_all(tuple(batch.values()))
         except (NotLeader, Overloaded):
-            self._enqueue_later(portion)
+            self._enqueue_later(batch)
             return
-        self._in_flight[future] = len(portion)
-        future.add_done_callback(partial(self._launched, portion))
+        self._in_flight[future] = len(batch)
+        future.add_done_callback(partial(self._on_batch_done, batch))
 
-    def _launched(self, portion: Iterable[str], future: asyncio.Future[Result]) -> None:
+    def _on_batch_done(self, batch: Iterable[str], future: asyncio.Future[Result]) -> None:
         self._in_flight.pop(future, None)
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
             future.result()
         # Retry those that are still due: the proposal failed, or the time was set back.
         due = self._raft.state.due_schedules
-        again = [schedule_id for schedule_id in portion if schedule_id in due]
-        if again:
-            self._enqueue_later(again)
+        still_due = [schedule_id for schedule_id in batch if schedule_id in due]
+        if still_due:
+            self._enqueue_later(still_due)
 
 
 def decision_of(
@@ -203,8 +203,8 @@ def decision_of(
         row.plan, row.id, nearest, now_ms, days, row.accounted_ms, counted_max
     )
     launches = [*decision.late, *decision.launches]
-    if launches and _is_full(state, row.spec.queue):
-        missed = Missed(NO_ROOM, min(launches), max(launches), len(launches))
+    if launches and _is_at_quota(state, row.spec.queue):
+        missed = Missed(QUOTA_REASON, min(launches), max(launches), len(launches))
         return decision._replace(launches=[], late=[], missed=[*decision.missed, missed])
     if state.level < LEVEL_12:
         return decision
@@ -216,7 +216,7 @@ def decision_of(
     return decision._replace(starts=tuple(starts))
 
 
-def _is_full(state: State, queue: str) -> bool:
+def _is_at_quota(state: State, queue: str) -> bool:
     """Return whether the queue's tenant is at its quota of pending jobs. Runs that are due together
     do not count each other, so the quota can be exceeded slightly."""
     tenant, dot, _ = queue.partition(".")
@@ -224,21 +224,21 @@ def _is_full(state: State, queue: str) -> bool:
     return jobs_max > 0 and access_views.pending(state, tenant) >= jobs_max
 
 
-def command_of(row: ScheduleRow, decision: Decision | None, ended: str) -> FireSchedule:
+def command_of(row: ScheduleRow, decision: Decision | None, end_reason: str) -> FireSchedule:
     if decision is None:
-        return FireSchedule(row.id, row.next_fire_ms, 0, version=row.version, ended=ended)
-    following = decision.next
-    kind: Callable[..., FireSchedule] = FireSchedule
+        return FireSchedule(row.id, row.next_fire_ms, 0, version=row.version, ended=end_reason)
+    next_occurrence = decision.next
+    command_type: Callable[..., FireSchedule] = FireSchedule
     if decision.starts:
-        kind = partial(FireDatedSchedule, starts=[*decision.starts])
-    return kind(
+        command_type = partial(FireDatedSchedule, starts=[*decision.starts])
+    return command_type(
         row.id,
         row.next_fire_ms,
-        following.fire_ms if following is not None else 0,
-        next_nominal_ms=following.nominal_ms if following is not None else 0,
+        next_occurrence.fire_ms if next_occurrence is not None else 0,
+        next_nominal_ms=next_occurrence.nominal_ms if next_occurrence is not None else 0,
         launches=decision.launches,
         late=decision.late,
         missed=decision.missed,
         version=row.version,
-        ended=ended,
+        ended=end_reason,
     )

@@ -76,8 +76,8 @@ class PeerClocks:
     def __init__(self, bound_ms: int, host: str = "") -> None:
         self._host = host
         self._round_trip_ms_max = min(ROUND_TRIP_MS_MAX, bound_ms // 2)
-        self._known: dict[str, PeerClock] = {}
-        self._asked_ms: dict[str, int] = {}
+        self._samples: dict[str, PeerClock] = {}
+        self._probe_sent_ms: dict[str, int] = {}
 
     def due(
         self, peers: Iterable[PeerStatus], elapsed_ms: int, pause_ms: int = SAMPLE_MS
@@ -86,31 +86,33 @@ class PeerClocks:
         RETRY_MS."""
         found = []
         for peer in peers:
-            known = self._known.get(peer.id)
-            is_fresh = known is not None and elapsed_ms - known.taken_ms < SAMPLE_MS + RETRY_MS
+            sample = self._samples.get(peer.id)
+            is_fresh = sample is not None and elapsed_ms - sample.taken_ms < SAMPLE_MS + RETRY_MS
             wait_ms = pause_ms if is_fresh else min(pause_ms, RETRY_MS)
-            asked_ms = self._asked_ms.get(peer.id)
+            asked_ms = self._probe_sent_ms.get(peer.id)
             is_due = asked_ms is None or elapsed_ms - asked_ms >= wait_ms
             if peer.connected and "http" in peer.meta and is_due:
                 found.append(peer)
         return found
 
     def note_probe_sent(self, peer_id: str, elapsed_ms: int) -> None:
-        self._asked_ms[peer_id] = elapsed_ms
+        self._probe_sent_ms[peer_id] = elapsed_ms
 
-    def answered(self, peer_id: str, answer: ClockAnswer, sent_ms: int, got_ms: int) -> None:
+    def record_sample(
+        self, peer_id: str, answer: ClockAnswer, sent_ms: int, received_ms: int
+    ) -> None:
         """Record a sample, unless the response was slow or came from a different node."""
-        round_trip_ms = got_ms - sent_ms
+        round_trip_ms = received_ms - sent_ms
         if answer.node_id != peer_id or not 0 <= round_trip_ms <= self._round_trip_ms_max:
             return
-        base_ms = answer.wall_ms - (sent_ms + got_ms) // 2
-        self._known[peer_id] = PeerClock(answer, base_ms, round_trip_ms, got_ms)
+        base_ms = answer.wall_ms - (sent_ms + received_ms) // 2
+        self._samples[peer_id] = PeerClock(answer, base_ms, round_trip_ms, received_ms)
 
     def keep(self, ids: Iterable[str]) -> None:
         """Drop the samples of all nodes that are not in `ids`."""
         members = set(ids)
-        for table in (self._known, self._asked_ms):
-            for peer_id in [known for known in table if known not in members]:
+        for table in (self._samples, self._probe_sent_ms):
+            for peer_id in [known_id for known_id in table if known_id not in members]:
                 del table[peer_id]
 
     def votes(
@@ -119,40 +121,40 @@ class PeerClocks:
         """Return the voters' recent clock readings that were requested at `since_ms` or later.
         Nodes on one host share a clock, so only their latest sample counts."""
         hosts = {self._host_of(peer_id, node_id) for peer_id in voters}
-        own = self._host_of(node_id, node_id)
+        own_host = self._host_of(node_id, node_id)
         fresh = {
-            self._host_of(peer_id, node_id): known
-            for peer_id, known in sorted(self._known.items(), key=lambda item: item[1].taken_ms)
+            self._host_of(peer_id, node_id): sample
+            for peer_id, sample in sorted(self._samples.items(), key=lambda item: item[1].taken_ms)
             if peer_id in voters
-            and elapsed_ms - known.taken_ms <= FRESH_MS
-            and known.taken_ms - known.round_trip_ms >= since_ms
+            and elapsed_ms - sample.taken_ms <= FRESH_MS
+            and sample.taken_ms - sample.round_trip_ms >= since_ms
         }
-        fresh.pop(own, None)
+        fresh.pop(own_host, None)
         return Votes(
-            tuple(known.base_ms for known in fresh.values()),
+            tuple(sample.base_ms for sample in fresh.values()),
             len(hosts),
-            own in hosts,
+            own_host in hosts,
             since_ms,
-            tuple(known.answer.how_trusted for known in fresh.values()),
+            tuple(sample.answer.how_trusted for sample in fresh.values()),
         )
 
     def _host_of(self, peer_id: str, node_id: str) -> str:
         """Return a node's host. A node that reports no host counts as a separate host."""
         if peer_id == node_id:
             return self._host or node_id
-        known = self._known.get(peer_id)
-        return (known.answer.host if known is not None else "") or peer_id
+        sample = self._samples.get(peer_id)
+        return (sample.answer.host if sample is not None else "") or peer_id
 
     def is_one_host(self, node_id: str, voters: Sequence[str]) -> bool:
         """Return whether all voters run on this node's host, and so share its clock."""
-        own = self._host_of(node_id, node_id)
-        return bool(voters) and all(self._host_of(each, node_id) == own for each in voters)
+        own_host = self._host_of(node_id, node_id)
+        return bool(voters) and all(self._host_of(each, node_id) == own_host for each in voters)
 
     def get(self, peer_id: str) -> PeerClock | None:
-        return self._known.get(peer_id)
+        return self._samples.get(peer_id)
 
     def all(self) -> Mapping[str, PeerClock]:
-        return self._known
+        return self._samples
 
 
 # -- clock skew monitor ----------------------------------------------------------------------------
@@ -163,13 +165,13 @@ TICK_S = 1.0
 # The interval at startup, until a majority agrees or FAST_CHECK_PERIOD_MS have passed.
 FAST_CHECK_INTERVAL_S = 0.05
 FAST_CHECK_PERIOD_MS = 10_000
-ASK_S = 1.0
+REQUEST_TIMEOUT_S = 1.0
 SETTLE_MS = 2_000  # After this time, a leader proceeds even if no majority confirms its clock.
 
 ClockStatus = Literal["majority", "alone", "unconfirmed", "refused", "accepted"]
 ReadPeerClock = Callable[[str], Awaitable[ClockAnswer]]
 
-_ENDS = {
+_REFUSAL_END_REASONS = {
     "returned": "it has returned to the expected time",
     "majority": "a majority of the members' clocks agree with it",
     "steady": "it has run steadily since its jump",
@@ -191,7 +193,7 @@ class ClockWatch(Actor):
         self,
         raft: RaftState,
         clock: GuardedClock,
-        ask: ReadPeerClock,
+        read_peer_clock: ReadPeerClock,
         releases: str = "",
         version: str = "",
         host: str = "",
@@ -199,12 +201,12 @@ class ClockWatch(Actor):
         super().__init__()
         self._raft = raft
         self._clock = clock
-        self._ask = ask
+        self._read_peer_clock = read_peer_clock
         self._began_ms = 0
         self._held_since_ms: int | None = None
         self._is_ahead = False
         self._differing: dict[str, str] = {}
-        self.agreement = DivergenceCheck(raft)
+        self.divergence_check = DivergenceCheck(raft)
         self.peers = PeerClocks(clock.guard.bound_ms, host)
         self.releases = releases
         self.version = version
@@ -219,18 +221,18 @@ class ClockWatch(Actor):
         self.wake()
 
     async def receive(self, message: Any) -> None:
-        self._cancel_call()
+        self._cancel_timer()
         await self._round()
-        self._call_in(FAST_CHECK_INTERVAL_S if self._in_hurry() else TICK_S, self.wake)
+        self._call_in(FAST_CHECK_INTERVAL_S if self._is_fast_period() else TICK_S, self.wake)
 
     def wake(self) -> None:
         """Check the clocks now."""
         self.tell("check")
 
-    def _in_hurry(self) -> bool:
+    def _is_fast_period(self) -> bool:
         ran_ms = self._clock.elapsed_ms() - self._began_ms
         return (
-            not self._clock.guard.is_vouched
+            not self._clock.guard.has_majority_agreed
             and not self._has_no_peer_clock()
             and ran_ms < FAST_CHECK_PERIOD_MS
         )
@@ -246,11 +248,11 @@ class ClockWatch(Actor):
         before = self._clock.read()
         self._log_changes()
         peers = self._raft.consensus.peers()
-        due = self.peers.due(peers, before.elapsed_ms, self._pause_ms())
+        due = self.peers.due(peers, before.elapsed_ms, self._sample_interval_ms())
         if due:
             await asyncio.gather(*(self._sample(peer) for peer in due))
         self.peers.keep(peer.id for peer in peers)
-        self.agreement.keep(peer.id for peer in peers)
+        self.divergence_check.keep(peer.id for peer in peers)
         voters = self._raft.voters()
         guard = self._clock.guard
         since_ms = guard.refused_at_ms if guard.is_refusing else 0
@@ -260,24 +262,24 @@ class ClockWatch(Actor):
         self._watch_replicated_time()
         self._watch_releases()
 
-    def _pause_ms(self) -> int:
+    def _sample_interval_ms(self) -> int:
         """Return the interval between two requests to the same peer."""
         guard = self._clock.guard
-        if self._in_hurry():
+        if self._is_fast_period():
             return round(FAST_CHECK_INTERVAL_S * 1000)
-        return RETRY_MS if guard.is_refusing or not guard.is_vouched else SAMPLE_MS
+        return RETRY_MS if guard.is_refusing or not guard.has_majority_agreed else SAMPLE_MS
 
     async def _sample(self, peer: PeerStatus) -> None:
         sent_ms = self._clock.elapsed_ms()
         self.peers.note_probe_sent(peer.id, sent_ms)
         try:
-            async with asyncio.timeout(ASK_S):
-                answer = await self._ask(api_url(peer.meta))
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                answer = await self._read_peer_clock(api_url(peer.meta))
         except (PeerClockError, TimeoutError) as error:
             log.debug("the clock of %s could not be read: %s", peer.id, error)
             return
-        self.peers.answered(peer.id, answer, sent_ms, self._clock.elapsed_ms())
-        self.agreement.compare(peer.id, answer.marks)
+        self.peers.record_sample(peer.id, answer, sent_ms, self._clock.elapsed_ms())
+        self.divergence_check.compare(peer.id, answer.marks)
 
     # -- what is wrong ---------------------------------------------------------------------------
 
@@ -319,7 +321,7 @@ class ClockWatch(Actor):
     def may_lead(self) -> bool:
         """Return whether this node may write its time into the log. It may if a majority confirms
         its clock, if there is no other clock, or after waiting for SETTLE_MS."""
-        if self._clock.guard.is_vouched or self._has_no_peer_clock():
+        if self._clock.guard.has_majority_agreed or self._has_no_peer_clock():
             return True
         now_ms = self._clock.elapsed_ms()
         if self._held_since_ms is None:
@@ -347,7 +349,7 @@ class ClockWatch(Actor):
             releases=self.releases,
             host=self.host,
             trust=self._clock.trust(),
-            marks=self.agreement.latest(),
+            marks=self.divergence_check.latest(),
         )
 
     def accept(self) -> bool:
@@ -366,7 +368,7 @@ class ClockWatch(Actor):
             "clock_jump_seconds": off_ms / 1000 if self.is_refusing else 0.0,
             "clock_replicated_ahead_seconds": self.replicated_ahead_ms() / 1000,
             "clock_releases_differ": bool(self.differing_releases()),
-            "quorate_members_differing": self.agreement.diverged_count,
+            "quorate_members_differing": self.divergence_check.diverged_count,
         }
 
     def read(self) -> Reading:
@@ -397,7 +399,7 @@ class ClockWatch(Actor):
             return "accepted"
         if self._has_no_peer_clock():
             return "alone"
-        return "majority" if guard.is_vouched else "unconfirmed"
+        return "majority" if guard.has_majority_agreed else "unconfirmed"
 
     def is_confirmed_by_peers(self) -> bool:
         """Return whether the wall clock is steady and agrees with every known member's clock."""
@@ -415,17 +417,17 @@ class ClockWatch(Actor):
     def skews_s(self) -> dict[str, float]:
         """Return how many seconds each other member's wall clock is ahead of this node's."""
         reading = self._clock.read()
-        own_ms = reading.wall_ms - reading.elapsed_ms
-        known = self.peers.all().items()
-        return {peer_id: (peer.base_ms - own_ms) / 1000 for peer_id, peer in known}
+        own_base_ms = reading.wall_ms - reading.elapsed_ms
+        samples = self.peers.all().items()
+        return {peer_id: (peer.base_ms - own_base_ms) / 1000 for peer_id, peer in samples}
 
     def differing_releases(self) -> dict[str, str]:
         """Return the members whose time zone or cron libraries differ from this node's, with their
         versions."""
         return {
-            peer_id: known.answer.releases
-            for peer_id, known in self.peers.all().items()
-            if known.answer.releases != self.releases
+            peer_id: sample.answer.releases
+            for peer_id, sample in self.peers.all().items()
+            if sample.answer.releases != self.releases
         }
 
     def warnings(self) -> list[str]:
@@ -476,6 +478,6 @@ def _describe_change(change: Change) -> str:
             f"{_seconds(change.moved_ms)})"
         )
     return (
-        f"this node uses its wall clock again, because {_ENDS[change.kind]}; time moved "
-        f"by {_seconds(change.moved_ms)}"
+        f"this node uses its wall clock again, because {_REFUSAL_END_REASONS[change.kind]}; time "
+        f"moved by {_seconds(change.moved_ms)}"
     )

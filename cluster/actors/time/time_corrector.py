@@ -79,8 +79,8 @@ class TimeCorrector(Actor):
         state, ahead_ms = self._raft.state, self._clocks.replicated_ahead_ms()
         if ahead_ms <= max(AHEAD_MS_MIN, self._clocks.bound_ms) or state.level < LEVEL_5:
             return False
-        leap = jump_spanning(state.leaps, state.now_ms - ahead_ms)
-        is_short = leap is not None and state.now_ms - leap[1] <= WRONG_MS_MAX
+        jump = jump_spanning(state.forward_jumps, state.now_ms - ahead_ms)
+        is_short = jump is not None and state.now_ms - jump[1] <= WRONG_MS_MAX
         return is_short and self._clocks.is_confirmed_by_peers()
 
     async def _set_back(self, to_ms: int) -> bool:
@@ -89,32 +89,32 @@ class TimeCorrector(Actor):
 
     # -- by hand ---------------------------------------------------------------------------------
 
-    async def correct(self, *, is_trial: bool = False) -> Setback:
+    async def correct(self, *, is_dry_run: bool = False) -> Setback:
         """Accept this node's wall clock, and set the replicated time back to it if that is ahead.
-        `is_trial` only reports the effect. Raises the same errors as `Proposer.propose`."""
-        if not is_trial:
+        `is_dry_run` only reports the effect. Raises the same errors as `Proposer.propose`."""
+        if not is_dry_run:
             self._clocks.accept()
         state, to_ms = self._raft.state, self._clocks.read().wall_ms
-        leap = jump_spanning(state.leaps, to_ms)
+        jump = jump_spanning(state.forward_jumps, to_ms)
         ahead_ms = state.now_ms - to_ms
         if ahead_ms <= self._clocks.bound_ms:
             return Setback(state.now_ms, to_ms, 0, 0)
-        since_ms = leap[0] if leap is not None else 0
-        found = Setback(state.now_ms, to_ms, ahead_ms, since_ms)
-        found = await self._survey(found)
-        return found if is_trial else found._replace(is_done=await self._set_back(to_ms))
+        since_ms = jump[0] if jump is not None else 0
+        setback = Setback(state.now_ms, to_ms, ahead_ms, since_ms)
+        setback = await self._survey(setback)
+        return setback if is_dry_run else setback._replace(is_done=await self._set_back(to_ms))
 
-    async def _survey(self, found: Setback) -> Setback:
+    async def _survey(self, setback: Setback) -> Setback:
         state, slices = self._raft.state, Slices(self._clock)
-        shift, jobs = Shift(found.from_ms, found.to_ms), state.tables.jobs
+        shift, jobs = Shift(setback.from_ms, setback.to_ms), state.tables.jobs
         waiting_again = moved = 0
         for entry in list(jobs.entries()):
-            verdict = due_time_correction(entry, shift)
-            waiting_again += verdict.waits_again * entry.live
-            moved += verdict.moves * entry.live
+            correction = due_time_correction(entry, shift)
+            waiting_again += correction.waits_again * entry.live
+            moved += correction.moves * entry.live
             await slices.step()
         rows = state.tables.schedules.values()
-        schedules = sum(row.accounted_ms > found.to_ms for row in rows)
-        return found._replace(
+        schedules = sum(row.accounted_ms > setback.to_ms for row in rows)
+        return setback._replace(
             schedules=schedules, jobs_waiting_again=waiting_again, jobs_moved=moved
         )

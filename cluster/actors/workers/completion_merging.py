@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from cluster.actors.proposals.proposer import Proposal, Proposer
     from cluster.raft_state import RaftState
 
-LEVEL = COMMAND_LEVELS[CompleteMany]
+COMPLETE_MANY_LEVEL = COMMAND_LEVELS[CompleteMany]
 MERGED_JOBS_MAX = 2_000  # Applying this many blocks the event loop for a few milliseconds.
 MERGED_BYTES_MAX = 256 << 10
 WAITING_BYTES_MAX = 64 << 20
@@ -70,7 +70,7 @@ class CompletionBatcher:
     def __init__(self, raft: RaftState, proposer: Proposer) -> None:
         self._raft = raft
         self._proposer = proposer
-        self._open: _MergedCompletions | None = None
+        self._open_merged: _MergedCompletions | None = None
         self.waiting_bytes = 0
         # By worker id, the failed attempts since its last success.
         self.failures: dict[int, int] = {}
@@ -81,7 +81,7 @@ class CompletionBatcher:
     @property
     def supports_merging(self) -> bool:
         """Whether the feature level allows one command for the successes of several workers."""
-        return self._raft.feature_level >= LEVEL
+        return self._raft.feature_level >= COMPLETE_MANY_LEVEL
 
     def add(self, report: Report) -> None:
         """Queue a report. Raises NotLeader or Overloaded at once if it cannot be queued."""
@@ -90,23 +90,23 @@ class CompletionBatcher:
             report = report._replace(outputs=sealed[0], logs=sealed[1])
         if self.failures:
             self.failures.pop(report.worker_id, None)
-        merged = self._open
+        merged = self._open_merged
         if merged is None:
             if self.waiting_bytes >= WAITING_BYTES_MAX:
                 raise Overloaded("too many job results are waiting to be committed")
             merged = _MergedCompletions(self)
             self._proposer.propose_lazily(merged)  # It calls `merged.build` in a later turn.
-            self._open = merged
+            self._open_merged = merged
         merged.add(report)
 
     def start_new_command(self) -> None:
         """Start a new command, so that later reports follow everything proposed so far."""
-        self._open = None
+        self._open_merged = None
 
     def close(self, merged: _MergedCompletions) -> None:
         """Take no more reports for this command."""
-        if self._open is merged:
-            self._open = None
+        if self._open_merged is merged:
+            self._open_merged = None
 
     def propose_separately(self, reports: Sequence[Report]) -> None:
         """Propose a separate command for each report, so that an invalid one cannot fail the
@@ -173,9 +173,9 @@ class _MergedCompletions:
     def _answer_reports(self, codes: list[int]) -> None:
         ends = accumulate(len(report.job_ids) for report in self._reports)
         for report, end in zip(self._reports, ends, strict=True):
-            own = zip(report.job_ids, codes[end - len(report.job_ids) : end], strict=True)
+            report_codes = zip(report.job_ids, codes[end - len(report.job_ids) : end], strict=True)
             report.callback.on_applied(
-                [job_id for job_id, code in own if code == Rejected.STALE_ATTEMPT]
+                [job_id for job_id, code in report_codes if code == Rejected.STALE_ATTEMPT]
             )
 
     def on_failed(self, error: Exception) -> None:

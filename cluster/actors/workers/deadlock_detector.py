@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import NamedTuple
 
-from cluster.actors.workers.deadlock_resource_holders import WaitingTakers
+from cluster.actors.workers.deadlock_resource_holders import WaitingResourceHolders
 from cluster.actors.workers.live_progress_and_logs import Awaited, LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine import views
@@ -23,12 +23,12 @@ from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.table import Workflow
-from cluster.policy.dispatch import ExhaustedResource, taken
+from cluster.policy.dispatch import ExhaustedResource, exhausted_resources
 from cluster.projections.gate_facts_from_job_view import facts_of
 
 LENT_MAX = 1_000  # The most slots of waiting jobs that a worker lends to other jobs.
 SCANNED_MAX = 20_000  # The search gives up on a larger wait-for graph.
-ITEMS_SEEN_MAX = 1_000
+ITEMS_SCANNED_MAX = 1_000
 ITEMS_MAX = 10  # Jobs sampled from each end of a step's list. One stuck job blocks the whole step.
 
 
@@ -62,8 +62,8 @@ class DeadlockSearch:
         self._tables = state.tables
         self._registry = registry
         self._awaited = live.awaited
-        self._keeping = live.keeping
-        self._waiting = live.waiting
+        self._slot_holders = live.slot_holders
+        self._waiting_holders = live.waiting
         # A cache, because thousands of similar jobs may wait at the same gates.
         self._gate_cache: dict[tuple[tuple[str, str], KeyRow | None], Needs] = {}
 
@@ -77,126 +77,131 @@ class DeadlockSearch:
         job = self._tables.jobs.get(wanted) if isinstance(wanted, int) else None
         if job is not None and job.state == lifecycle.RUNNING:
             return []
-        stuck = self._stuck(waiter, wanted)
-        left, before = deque[WaitTarget]([wanted]), dict[WaitTarget, WaitTarget]()
-        while left and waiter in stuck:
-            thing = left.popleft()
-            if thing == waiter:
-                path: list[WaitTarget] = [thing]
+        stuck = self._stuck_nodes(waiter, wanted)
+        frontier, predecessor = deque[WaitTarget]([wanted]), dict[WaitTarget, WaitTarget]()
+        while frontier and waiter in stuck:
+            node = frontier.popleft()
+            if node == waiter:
+                path: list[WaitTarget] = [node]
                 while path[-1] != wanted:
-                    path.append(before[path[-1]])
+                    path.append(predecessor[path[-1]])
                 return [] if self._detects_itself(path[-3:-1]) else path[::-1]
-            for other in (each for some in stuck.get(thing, ()) for each in some):
-                if before.setdefault(other, thing) is thing:
-                    left.append(other)
+            for other in (each for alternatives in stuck.get(node, ()) for each in alternatives):
+                if predecessor.setdefault(other, node) is node:
+                    frontier.append(other)
         return []
 
-    def _detects_itself(self, after: Sequence[WaitTarget]) -> bool:
+    def _detects_itself(self, path_tail: Sequence[WaitTarget]) -> bool:
         """Return whether the cycle leads through a workflow step to a running job, which will
         detect the deadlock itself.
         """
-        job_id, step = after if len(after) > 1 else (0, 0)
+        job_id, step = path_tail if len(path_tail) > 1 else (0, 0)
         job = self._tables.jobs.get(job_id) if isinstance(job_id, int) else None
         return isinstance(step, StepJobs) and job is not None and job.state == lifecycle.RUNNING
 
-    def _stuck(self, waiter: int, wanted: Awaited) -> dict[WaitTarget, Needs]:
+    def _stuck_nodes(self, waiter: int, wanted: Awaited) -> dict[WaitTarget, Needs]:
         """Return the nodes of the wait-for graph that could never proceed if the job `waiter`
         waited only for `wanted`, each with what it waits for.
         """
         needs: dict[WaitTarget, Needs] = {waiter: [[wanted]]}
         # The number of each node's needs that are not yet known to be met.
-        lacks = Counter[WaitTarget]({waiter: 1})
+        unmet_counts = Counter[WaitTarget]({waiter: 1})
         dependents_of: dict[WaitTarget, list[tuple[WaitTarget, int]]] = {wanted: [(waiter, 0)]}
-        found, free = list[WaitTarget]([wanted]), list[WaitTarget]()
-        for thing in found:
-            if thing in needs:
+        discovered, unblocked = list[WaitTarget]([wanted]), list[WaitTarget]()
+        for node in discovered:
+            if node in needs:
                 continue
-            if isinstance(thing, (str, PermitRequest)):
-                needs[thing] = self._holders(thing, waiter, wanted)
+            if isinstance(node, (str, PermitRequest)):
+                needs[node] = self._lock_holders(node, waiter, wanted)
             else:
-                needs[thing] = self._needs(thing)
-            lacks[thing] = len(needs[thing])
-            if not needs[thing]:
-                free.append(thing)
-            for number, some in enumerate(needs[thing]):
-                for each in some:
-                    dependents_of.setdefault(each, []).append((thing, number))
-                found += some
+                needs[node] = self._needs(node)
+            unmet_counts[node] = len(needs[node])
+            if not needs[node]:
+                unblocked.append(node)
+            for number, alternatives in enumerate(needs[node]):
+                for each in alternatives:
+                    dependents_of.setdefault(each, []).append((node, number))
+                discovered += alternatives
             if len(needs) > SCANNED_MAX:
                 return {}
         met = set[tuple[WaitTarget, int]]()
-        for thing in free:
-            del needs[thing]
-            for need in dependents_of.get(thing, ()):
+        for node in unblocked:
+            del needs[node]
+            for need in dependents_of.get(node, ()):
                 if need not in met:
                     met.add(need)
-                    lacks[need[0]] -= 1
-                    if not lacks[need[0]]:
-                        free.append(need[0])
+                    unmet_counts[need[0]] -= 1
+                    if not unmet_counts[need[0]]:
+                        unblocked.append(need[0])
         return needs
 
-    def _holders(self, thing: str | PermitRequest, waiter: int, wanted: Awaited) -> Needs:
+    def _lock_holders(self, node: str | PermitRequest, waiter: int, wanted: Awaited) -> Needs:
         """Return the jobs that hold the lock, or NOT_BLOCKED if a holder may release it without
         ending.
 
         A holder that is not a job may release it at any time. A job that acquired the lock in its
         own code is certain to keep it only while it waits inside the locked section.
         """
-        lock, places = thing if isinstance(thing, PermitRequest) else (thing, 1)
+        lock, permits = node if isinstance(node, PermitRequest) else (node, 1)
         row, holders = self._tables.locks.by_name.get(lock), list[WaitTarget]()
-        if row is None or row.has_room(places):
+        if row is None or row.has_room(permits):
             return NOT_BLOCKED
         for holder in row.holders:
-            job_id, is_its_own = _job_of(holder.owner)
+            job_id, is_acquired_in_code = _job_of(holder.owner)
             waits = self._awaited.get(job_id, {})
-            inside = [waits.get(wanted, ())] if job_id == waiter else waits.values()
-            if not job_id or (is_its_own and not any(holder.owner in some for some in inside)):
+            held_during_waits = [waits.get(wanted, ())] if job_id == waiter else waits.values()
+            if not job_id or (
+                is_acquired_in_code
+                and not any(holder.owner in lock_owners for lock_owners in held_during_waits)
+            ):
                 return NOT_BLOCKED
             holders.append(job_id)
         return [holders]
 
-    def _needs(self, thing: int | tuple[str, str] | ExhaustedResource | StepJobs) -> Needs:
-        if isinstance(thing, ExhaustedResource):
-            return self._one_of(thing.jobs)
-        if isinstance(thing, StepJobs):
-            return [[job_id] for job_id in thing.ids]
-        if isinstance(thing, tuple):
-            return self._slots(thing)
-        if (workflow := self._tables.workflows.by_id.get(thing)) is not None:
-            return self._steps(workflow)
-        job = self._tables.jobs.get(thing)
+    def _needs(self, node: int | tuple[str, str] | ExhaustedResource | StepJobs) -> Needs:
+        if isinstance(node, ExhaustedResource):
+            return self._one_of(node.jobs)
+        if isinstance(node, StepJobs):
+            return [[job_id] for job_id in node.ids]
+        if isinstance(node, tuple):
+            return self._slot_needs(node)
+        if (workflow := self._tables.workflows.by_id.get(node)) is not None:
+            return self._workflow_needs(workflow)
+        job = self._tables.jobs.get(node)
         if job is None:
             return NOT_BLOCKED
         if job.state == lifecycle.RUNNING:
-            awaited = self._awaited.get(thing)
+            awaited = self._awaited.get(node)
             return [[*awaited]] if awaited else NOT_BLOCKED
-        if job.run_at_ms == lifecycle.FOR_JOBS_MS:
-            return [*self._before(job)]
+        if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
+            return [*self._prerequisites(job)]
         if job.state == lifecycle.RETRYING:
-            return self._called(job)
-        return self._gates(job) if job.state == lifecycle.READY else NOT_BLOCKED
+            return self._call_needs(job)
+        return self._gate_needs(job) if job.state == lifecycle.READY else NOT_BLOCKED
 
-    def _called(self, job: Job) -> Needs:
+    def _call_needs(self, job: Job) -> Needs:
         """Return what a suspended durable function waits for: any one of the jobs that it called.
         Return NOT_BLOCKED if something else, such as a timer, can resume it.
         """
         functions = self._tables.functions
-        row = functions.find(job.id) if functions.is_away(job.id, job.attempt) else None
+        row = functions.find(job.id) if functions.is_suspended(job.id, job.attempt) else None
         called = [wait.awaited_job for wait in row.waits] if row is not None else []
         sleeps = row is not None and any(each.at_ms > self._state.now_ms for each in row.records)
         return [called] if called and all(called) and not sleeps else NOT_BLOCKED
 
-    def _gates(self, job: Job) -> Needs:
+    def _gate_needs(self, job: Job) -> Needs:
         """Return what a ready job waits for: a slot, and capacity at each gate that blocks it."""
         cache_key = job.spec_row.lane, self._tables.job_keys.jobs.get(job.id)
         if cache_key not in self._gate_cache:
             view = views.job(self._state, job.id)
             assert view is not None
-            found = taken(facts_of(view), WaitingTakers(self._state, self._waiting, job))
-            self._gate_cache[cache_key] = [[job.spec_row.lane], *([each] for each in found)]
+            exhausted = exhausted_resources(
+                facts_of(view), WaitingResourceHolders(self._state, self._waiting_holders, job)
+            )
+            self._gate_cache[cache_key] = [[job.spec_row.lane], *([each] for each in exhausted)]
         return self._gate_cache[cache_key]
 
-    def _steps(self, row: Workflow) -> Needs:
+    def _workflow_needs(self, row: Workflow) -> Needs:
         """Return what a workflow waits for: any one of its running steps. A step that waits for an
         event is never stuck.
         """
@@ -215,31 +220,31 @@ class DeadlockSearch:
     def _jobs_of(self, job_id: int, runs: Mapping[int, tuple[int, int]]) -> StepJobs:
         """Sample a step's unfinished jobs from both ends of its list, with bounded effort."""
         jobs = self._tables.jobs
-        every = [range(first, first + count) for first, (count, _) in runs.items()]
-        every = every or [range(job_id, job_id + 1)]
-        back = (reversed(each) for each in reversed(every))
+        id_ranges = [range(first, first + count) for first, (count, _) in runs.items()]
+        id_ranges = id_ranges or [range(job_id, job_id + 1)]
+        reversed_ranges = (reversed(each) for each in reversed(id_ranges))
         found: dict[int, None] = {}
-        for ids in (chain.from_iterable(every), chain.from_iterable(back)):
-            live = (each for each in islice(ids, ITEMS_SEEN_MAX) if jobs.get(each) is not None)
+        for ids in (chain.from_iterable(id_ranges), chain.from_iterable(reversed_ranges)):
+            live = (each for each in islice(ids, ITEMS_SCANNED_MAX) if jobs.get(each) is not None)
             found.update(dict.fromkeys(islice(live, ITEMS_MAX)))
         return StepJobs(tuple(found))
 
-    def _before(self, job: Job) -> Iterator[Sequence[WaitTarget]]:
+    def _prerequisites(self, job: Job) -> Iterator[Sequence[WaitTarget]]:
         """Yield the locks that must be free, or the jobs that must end, before this job can
         start."""
-        turn, locks = self._tables.lock_queues.get(job.id), self._tables.locks
-        if turn is not None and turn.place:
-            for name, n in turn.wants.items():
+        lock_waiter, locks = self._tables.lock_queues.get(job.id), self._tables.locks
+        if lock_waiter is not None and lock_waiter.place:
+            for name, n in lock_waiter.wants.items():
                 if not locks.has_room(name, n):
                     yield [name if n == 1 else PermitRequest(name, n)]
         else:
-            yield from ([other] for other in self._tables.dependents.open_of(job.id))
+            yield from ([other] for other in self._tables.dependents.open_dependencies(job.id))
 
-    def _slots(self, lane: tuple[str, str]) -> Needs:
+    def _slot_needs(self, lane: tuple[str, str]) -> Needs:
         """Return the jobs that occupy a lane's slots, if no worker can lend out another slot. Jobs
         that run in processes never lend their slots, so those slots are treated like a gate's
         capacity."""
-        members, free = self._registry.capacity.serving(*lane)
+        members, free = self._registry.capacity.worker_counts(*lane)
         if free or not members:
             return NOT_BLOCKED  # A slot is free, or a worker may still join.
         holders, is_lent = list[int](), False
@@ -247,7 +252,7 @@ class DeadlockSearch:
             row = self._tables.workers.get(session.worker_id)
             if row is None or session.pool is None or not session.pool.serves(*lane):
                 continue
-            if len(self._keeping & row.running.keys()) < row.spec.slots:
+            if len(self._slot_holders & row.running.keys()) < row.spec.slots:
                 is_lent = True
                 if len(row.running) < row.spec.slots + LENT_MAX:
                     return NOT_BLOCKED
@@ -263,8 +268,8 @@ class DeadlockSearch:
         NOT_BLOCKED if one of them waits for a job that is making progress.
         """
         jobs, awaited = self._tables.jobs, self._awaited
-        for thing in chain.from_iterable(awaited.get(job_id, ()) for job_id in waiting):
-            job = jobs.get(thing) if isinstance(thing, int) and thing not in awaited else None
+        for node in chain.from_iterable(awaited.get(job_id, ()) for job_id in waiting):
+            job = jobs.get(node) if isinstance(node, int) and node not in awaited else None
             if job is not None and job.state == lifecycle.RUNNING:
                 return NOT_BLOCKED
         return [waiting]
@@ -274,5 +279,5 @@ def _job_of(owner: str) -> tuple[int, bool]:
     """Parse a lock's owner name. Return the job id (0 if the owner is no job), and whether the
     job's own code acquired the lock."""
     kind, _, rest = owner.partition(" ")
-    number, _, place = rest.partition(" ")
-    return int(number) if kind == "job" and number.isdecimal() else 0, bool(place)
+    number, _, suffix = rest.partition(" ")
+    return int(number) if kind == "job" and number.isdecimal() else 0, bool(suffix)

@@ -25,36 +25,36 @@ class WaitingHolders:
     def __init__(self, awaited: Mapping[int, object]) -> None:
         self._awaited = awaited
         # An int is the id of the worker whose resources the job uses.
-        self._known: dict[int, tuple[Subject | int, ...]] = {}
-        self._having: defaultdict[Subject | int, dict[int, None]] = defaultdict(dict)
+        self._held_by_job: dict[int, tuple[Subject | int, ...]] = {}
+        self._holders: defaultdict[Subject | int, dict[int, None]] = defaultdict(dict)
 
     def forget(self) -> None:
         """Clear the index, because the limits have changed."""
-        self._known.clear()
-        self._having.clear()
+        self._held_by_job.clear()
+        self._holders.clear()
 
     def __contains__(self, job_id: int) -> bool:
         return job_id in self._awaited
 
-    def holders_of(self, state: State, what: Subject | int) -> tuple[int, ...]:
-        if self._known.keys() != self._awaited.keys():
-            self._follow(state)
-        return tuple(self._having.get(what, ()))
+    def holders_of(self, state: State, resource: Subject | int) -> tuple[int, ...]:
+        if self._held_by_job.keys() != self._awaited.keys():
+            self._refresh(state)
+        return tuple(self._holders.get(resource, ()))
 
-    def _follow(self, state: State) -> None:
-        for job_id in self._known.keys() - self._awaited.keys():
-            for what in self._known.pop(job_id):
-                del self._having[what][job_id]
-                if not self._having[what]:
-                    del self._having[what]
-        for job_id in self._awaited.keys() - self._known.keys():
+    def _refresh(self, state: State) -> None:
+        for job_id in self._held_by_job.keys() - self._awaited.keys():
+            for resource in self._held_by_job.pop(job_id):
+                del self._holders[resource][job_id]
+                if not self._holders[resource]:
+                    del self._holders[resource]
+        for job_id in self._awaited.keys() - self._held_by_job.keys():
             job = state.tables.jobs.get(job_id)
             if job is not None and job.state == lifecycle.RUNNING:
-                has: dict[Subject | int, None] = {job.worker_id: None}
-                has.update((demand.subject, None) for demand in _demands(state, job))
-                self._known[job_id] = tuple(has)
-                for what in has:
-                    self._having[what][job_id] = None
+                held: dict[Subject | int, None] = {job.worker_id: None}
+                held.update((demand.subject, None) for demand in _demands(state, job))
+                self._held_by_job[job_id] = tuple(held)
+                for resource in held:
+                    self._holders[resource][job_id] = None
 
 
 def _demands(state: State, job: Job) -> list[Demand]:
@@ -63,7 +63,7 @@ def _demands(state: State, job: Job) -> list[Demand]:
     return demands(tables, job.spec_row.lane) + key_demands(tables, tables.job_keys.asks(job.id))
 
 
-class WaitingTakers:
+class WaitingResourceHolders:
     """Finds the waiting jobs that hold what one job needs. Implements the gates' `ResourceHolders`
     protocol."""
 
@@ -80,13 +80,13 @@ class WaitingTakers:
                 continue
             if limit.paused_ms or not 0 < limit.concurrency <= running:
                 continue  # An operator or the passing of time unblocks this limit.
-            takers = self._waiting.holders_of(state, subject)
+            holders = self._waiting.holders_of(state, subject)
             if kind == "breaker":  # Only the circuit breaker's probe job counts.
                 probe_id = state.tables.breakers.open[subject].probe_id
-                takers = (probe_id,) * (probe_id in self._waiting)
-            if len(takers) >= running:
+                holders = (probe_id,) * (probe_id in self._waiting)
+            if len(holders) >= running:
                 name = f"{subject.name}={subject.value}" if subject.value else subject.name
-                yield ExhaustedResource(kind, name, takers)
+                yield ExhaustedResource(kind, name, holders)
 
     def of_resources(self) -> Iterator[ExhaustedResource]:
         """Yield the waiting jobs that hold the worker resources that this job needs. Yield nothing
@@ -94,24 +94,24 @@ class WaitingTakers:
         share.
         """
         tables = self._state.tables
-        wants, found = tables.job_keys.wants(self._job.id), list[int]()
+        wants, all_holders = tables.job_keys.wants(self._job.id), list[int]()
         if wants is None:
             return
-        some = tables.workers.labels.with_all(wants.requires)
-        for worker_id in tables.workers if some is None else some:
+        matching_ids = tables.workers.labels.with_all(wants.requires)
+        for worker_id in tables.workers if matching_ids is None else matching_ids:
             row = tables.workers[worker_id]
             if row.draining or not meets_requirements(row.spec.labels, wants):
                 continue
-            takers = self._waiting.holders_of(self._state, worker_id)
+            holders = self._waiting.holders_of(self._state, worker_id)
             for name, _ in wants.resources:
-                if tables.job_keys.reservations.reserved_amount(worker_id, name) > self._held(
-                    takers, name
-                ):
+                if tables.job_keys.reservations.reserved_amount(
+                    worker_id, name
+                ) > self._held_amount(holders, name):
                     return
-            found += takers
+            all_holders += holders
         names = ", ".join(name for name, _ in wants.resources)
-        yield ExhaustedResource("resource", names, tuple(found))
+        yield ExhaustedResource("resource", names, tuple(all_holders))
 
-    def _held(self, job_ids: tuple[int, ...], name: str) -> int:
+    def _held_amount(self, job_ids: tuple[int, ...], name: str) -> int:
         wants = map(self._state.tables.job_keys.wants, job_ids)
         return sum(dict(each.resources).get(name, 0) for each in wants if each is not None)

@@ -30,16 +30,16 @@ log = logging.getLogger("quorate.detector")
 
 CHECK_S = 0.25
 STALL_MS = 1_000  # If a round is later than this, the leader stalled, and workers are not blamed.
-TOGETHER_MAX = 200  # Lost workers per batch of proposals.
+LOSSES_PER_BATCH = 200  # Lost workers per batch of proposals.
 OVERDUE_MAX = 500  # Overdue attempts per batch of proposals.
-HELD_MAX_MS = 900_000  # An overdue attempt that keeps running is failed after this time anyway.
+DEFERRED_MAX_MS = 900_000  # An overdue attempt that keeps running is failed after this time anyway.
 NAMED_MAX = 20  # The most lost workers or jobs that one round names in the log.
 
 
 WHEEL_SLOT_MS = 10
 
 
-class Detector(Actor):
+class FailureDetector(Actor):
     """The actor that removes lost workers and fails overdue attempts."""
 
     name = "detector"
@@ -58,23 +58,23 @@ class Detector(Actor):
         self._clock = clock
         self._ttl_ms = ttl_ms
         self._round_ms = 0
-        self._watch = LivenessTimers(0)
+        self._liveness_timers = LivenessTimers(0)
         # The attempts to fail, each with the worker that must be notified afterwards.
         self._overdue: dict[tuple[int, int], int] = {}
         # Overdue attempts that may still be running: (since when, worker id).
-        self._held: dict[tuple[int, int], tuple[int, int]] = {}
+        self._deferred: dict[tuple[int, int], tuple[int, int]] = {}
         # Attempts of cancelled jobs, with the time at which their workers were asked to stop them.
         self._stopping: dict[tuple[int, int], int] = {}
         raft.on_effects(self._on_effects, "jobs_overdue", "jobs_stopping")
-        registry.on_watch(self._schedule_check)
+        registry.on_liveness_deadline(self._schedule_check)
 
     async def on_start(self) -> None:
         self._round_ms = self._clock.monotonic_ms()
-        self._watch = LivenessTimers(self._round_ms)
+        self._liveness_timers = LivenessTimers(self._round_ms)
         self._overdue.clear()
-        self._held.clear()
+        self._deferred.clear()
         self._stopping.clear()
-        self._await_end(self._raft.state.tables.stopping.by_job)
+        self._start_stop_grace(self._raft.state.tables.stopping.by_job)
         for session in self._registry.sessions.values():
             session.check_slot = None
             self._schedule_check(session)
@@ -130,9 +130,9 @@ class Detector(Actor):
         if effects.jobs_overdue:
             self.end(effects.jobs_overdue)
         if effects.jobs_stopping and self._active:
-            self._await_end(job_id for _, job_id, _ in effects.jobs_stopping)
+            self._start_stop_grace(job_id for _, job_id, _ in effects.jobs_stopping)
 
-    def _await_end(self, job_ids: Iterable[int]) -> None:
+    def _start_stop_grace(self, job_ids: Iterable[int]) -> None:
         """Start the grace period of cancelled jobs. They keep their slots and limits until their
         workers confirm the stop or this period ends."""
         rows, now_ms = self._raft.state.tables.stopping.by_job, self._clock.monotonic_ms()
@@ -143,7 +143,7 @@ class Detector(Actor):
         """Fail these `(job id, attempt)` pairs, whose end no worker will report."""
         if self._active:
             for attempt in attempts:
-                job = self._running(attempt)
+                job = self._running_job(attempt)
                 self._overdue.setdefault(attempt, job.worker_id if job is not None else 0)
             self.tell("check")
 
@@ -156,11 +156,11 @@ class Detector(Actor):
         """Await the proposals, and return False if any was rejected or has an unknown outcome. The
         next round, or the next leader, tries again."""
         committed = True
-        for answer in await asyncio.gather(*proposals, return_exceptions=True):
-            if isinstance(answer, NotLeader | OutcomeUnknown | Overloaded):
+        for result in await asyncio.gather(*proposals, return_exceptions=True):
+            if isinstance(result, NotLeader | OutcomeUnknown | Overloaded):
                 committed = False
-            elif isinstance(answer, BaseException):
-                raise answer
+            elif isinstance(result, BaseException):
+                raise result
         return committed
 
     # -- workers ---------------------------------------------------------------------------------
@@ -168,32 +168,34 @@ class Detector(Actor):
     def _schedule_check(self, session: Session) -> None:
         """Schedule a liveness check for the time at which the worker would count as lost."""
         if self._active:
-            away = session.sink is None
-            due_ms = session.disconnected_at_ms if away else session.seen_ms
-            self._watch.schedule(session, due_ms + (session.grace_ms if away else self._ttl_ms))
+            is_disconnected = session.sink is None
+            due_ms = session.disconnected_at_ms if is_disconnected else session.seen_ms
+            self._liveness_timers.schedule(
+                session, due_ms + (session.grace_ms if is_disconnected else self._ttl_ms)
+            )
 
     async def _check_sessions(self) -> None:
         await self._adopt_workers()
         now_ms = self._clock.monotonic_ms()
         lost = []
-        for session in self._watch.due(now_ms):
+        for session in self._liveness_timers.due(now_ms):
             if not self._is_current(session):
                 continue
             if self._why_lost(session, now_ms):
                 lost.append(session)
                 # Check again in case the removal is not committed.
-                self._watch.schedule(session, now_ms + STALL_MS)
+                self._liveness_timers.schedule(session, now_ms + STALL_MS)
             else:
                 self._schedule_check(session)
         if len(lost) > NAMED_MAX:
             log.warning("%d workers were lost at the same time", len(lost))
-        for first in range(0, len(lost), TOGETHER_MAX):
-            await self._lose(lost[first : first + TOGETHER_MAX], len(lost) <= NAMED_MAX)
+        for first in range(0, len(lost), LOSSES_PER_BATCH):
+            await self._remove_lost(lost[first : first + LOSSES_PER_BATCH], len(lost) <= NAMED_MAX)
 
     def _is_current(self, session: Session) -> bool:
         return self._registry.sessions.get(session.worker_id) is session
 
-    async def _lose(self, sessions: Sequence[Session], log_each: bool) -> None:
+    async def _remove_lost(self, sessions: Sequence[Session], log_each: bool) -> None:
         """Remove the lost workers that have not come back or left since."""
         now_ms, losses = self._clock.monotonic_ms(), []
         for session in sessions:
@@ -201,7 +203,7 @@ class Detector(Actor):
             if reason and self._is_current(session):
                 if log_each:
                     log.warning("worker w%d is lost: %s", session.worker_id, reason)
-                losses.append(self._registry.lose(session.worker_id, reason))
+                losses.append(self._registry.remove_lost(session.worker_id, reason))
         await self._all_committed(losses)
 
     def _why_lost(self, session: Session, now_ms: int) -> str:
@@ -220,40 +222,40 @@ class Detector(Actor):
         asked_by_ms = self._clock.monotonic_ms() - STOP_GRACE_MS
         while self._stopping:
             attempt, since_ms = next(iter(self._stopping.items()))
-            job = self._running(attempt)
+            job = self._running_job(attempt)
             if job is not None and since_ms > asked_by_ms:
                 return
             del self._stopping[attempt]
             if job is not None:
                 self._overdue.setdefault(attempt, job.worker_id)
 
-    def _hold(self) -> None:
+    def _defer_still_running(self) -> None:
         """Delay failing overdue attempts that may still be running, so that a retry does not run at
         the same time. Their workers stop them and report it."""
-        now_ms, begun = self._clock.monotonic_ms(), list[int]()
-        for attempt in [*self._overdue, *self._held]:
-            job = self._running(attempt)
-            known = self._held.pop(attempt, None)
-            since_ms, worker_id = known or (now_ms, self._overdue.get(attempt, 0))
+        now_ms, newly_deferred = self._clock.monotonic_ms(), list[int]()
+        for attempt in [*self._overdue, *self._deferred]:
+            job = self._running_job(attempt)
+            deferred = self._deferred.pop(attempt, None)
+            since_ms, worker_id = deferred or (now_ms, self._overdue.get(attempt, 0))
             if (
                 job is None
-                or now_ms - since_ms >= HELD_MAX_MS
+                or now_ms - since_ms >= DEFERRED_MAX_MS
                 or not (
-                    (goes_on := self._registry.may_still_run(job))
+                    (may_still_run := self._registry.may_still_run(job))
                     or (now_ms - since_ms < OVERDUE_GRACE_MS and self._is_at_deadline(job))
                 )
             ):
                 self._overdue.setdefault(attempt, worker_id)
             else:
-                if self._overdue.pop(attempt, None) is not None and goes_on:
-                    begun.append(job.id)
-                self._held[attempt] = since_ms, worker_id
-        if begun:
-            named = ", ".join(map(str, begun[:NAMED_MAX]))
+                if self._overdue.pop(attempt, None) is not None and may_still_run:
+                    newly_deferred.append(job.id)
+                self._deferred[attempt] = since_ms, worker_id
+        if newly_deferred:
+            named = ", ".join(map(str, newly_deferred[:NAMED_MAX]))
             log.warning(
                 "%d jobs may still be running after their timeout, so their retries wait for "
                 "their workers to stop them: %s",
-                len(begun),
+                len(newly_deferred),
                 named,
             )
 
@@ -266,7 +268,7 @@ class Detector(Actor):
     def _now_ms(self) -> int:
         return max(self._clock.now_ms(), self._raft.state.now_ms)
 
-    def _running(self, attempt: tuple[int, int]) -> Job | None:
+    def _running_job(self, attempt: tuple[int, int]) -> Job | None:
         tables = self._raft.state.tables
         job, stopping = tables.jobs.get(attempt[0]), tables.stopping.by_job.get(attempt[0])
         if stopping is not None:
@@ -276,16 +278,19 @@ class Detector(Actor):
         return job if job is not None and job.attempt == attempt[1] else None
 
     async def _end_overdue(self) -> None:
-        self._hold()
+        self._defer_still_running()
         while attempts := list(islice(self._overdue, OVERDUE_MAX)):
             errors: dict[int, list[AttemptError]] = {}
             for job_id, attempt in attempts:
-                job = self._running((job_id, attempt))
+                job = self._running_job((job_id, attempt))
                 if job is not None:
                     self._overdue[job_id, attempt] = job.worker_id
                     errors.setdefault(job.worker_id, []).append(self._overdue_error(job))
-            ends = (self._registry.fail(worker_id, those) for worker_id, those in errors.items())
-            if not await self._all_committed(ends):
+            proposals = (
+                self._registry.fail(worker_id, worker_errors)
+                for worker_id, worker_errors in errors.items()
+            )
+            if not await self._all_committed(proposals):
                 return
             # Cancel only after the commit. A worker that registers before then still owns the
             # attempt.
@@ -327,13 +332,13 @@ class LivenessTimers:
     """
 
     def __init__(self, now_ms: int) -> None:
-        self._next = now_ms // WHEEL_SLOT_MS
+        self._next_slot = now_ms // WHEEL_SLOT_MS
         self._slots: dict[int, list[Session]] = {}
 
     def schedule(self, session: Session, due_ms: int) -> None:
         """Schedule a check at or just after `due_ms`, unless an earlier check is scheduled."""
-        slot = max(-(-due_ms // WHEEL_SLOT_MS), self._next)
-        if session.check_slot is not None and self._next <= session.check_slot <= slot:
+        slot = max(-(-due_ms // WHEEL_SLOT_MS), self._next_slot)
+        if session.check_slot is not None and self._next_slot <= session.check_slot <= slot:
             return
         session.check_slot = slot
         self._slots.setdefault(slot, []).append(session)
@@ -342,10 +347,12 @@ class LivenessTimers:
         """Remove and return the sessions whose check is due."""
         found = []
         last = now_ms // WHEEL_SLOT_MS
-        while self._next <= last:
-            for session in self._slots.pop(self._next, ()):
-                if session.check_slot == self._next:  # Otherwise it has moved to an earlier slot.
+        while self._next_slot <= last:
+            for session in self._slots.pop(self._next_slot, ()):
+                if (
+                    session.check_slot == self._next_slot
+                ):  # Otherwise it has moved to an earlier slot.
                     session.check_slot = None
                     found.append(session)
-            self._next += 1
+            self._next_slot += 1
         return found

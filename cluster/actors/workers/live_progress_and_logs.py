@@ -25,7 +25,7 @@ Progress = tuple[float | None, str | None]
 Awaited = int | str  # A job id or a lock name.
 
 
-def _end_of(text: str) -> str:
+def _log_tail(text: str) -> str:
     """Truncate a log to its last LOG_CHARS_MAX characters, with a first line that marks the cut."""
     if len(text) <= LOG_CHARS_MAX:
         return text
@@ -36,7 +36,7 @@ class LiveJobOutput:
     """The progress, log lines and waits of running jobs.
 
     `awaited` maps a job to what it has been waiting for, and to the owner names of the locks that
-    it holds during each wait. `keeping` holds the waiting jobs that still occupy their slots.
+    it holds during each wait. `slot_holders` holds the waiting jobs that still occupy their slots.
     """
 
     def __init__(self, raft: RaftState) -> None:
@@ -46,7 +46,7 @@ class LiveJobOutput:
         self._logs: dict[int, list[tuple[int, str]]] = {}
         self._logs_chars = 0
         self.awaited: dict[int, dict[Awaited, Sequence[str]]] = {}
-        self.keeping = set[int]()
+        self.slot_holders = set[int]()
         self.waiting = WaitingHolders(self.awaited)
         self.streams = StreamBuffers(raft)
         raft.on_effects(self._on_effects, "jobs_finished", "jobs_ready")
@@ -63,13 +63,15 @@ class LiveJobOutput:
         if fraction is not None and not 0 <= fraction <= 1:
             fraction = None
         if job_id in self._progress or len(self._progress) < JOBS_MAX:
-            shown = message[:MESSAGE_CHARS_MAX] if message is not None else None
-            self._progress[job_id] = (fraction, shown)
+            truncated = message[:MESSAGE_CHARS_MAX] if message is not None else None
+            self._progress[job_id] = (fraction, truncated)
             if fraction is not None:
-                first, since_ms, _ = self._estimates.get(job_id) or (fraction, at_ms, 0)
-                ahead = (at_ms - since_ms) * (1 - fraction) / (fraction - first or 1)
-                ends_ms = round(at_ms + ahead) if fraction > first else 0
-                self._estimates[job_id] = first, since_ms, ends_ms
+                first_fraction, since_ms, _ = self._estimates.get(job_id) or (fraction, at_ms, 0)
+                remaining_ms = (
+                    (at_ms - since_ms) * (1 - fraction) / (fraction - first_fraction or 1)
+                )
+                ends_ms = round(at_ms + remaining_ms) if fraction > first_fraction else 0
+                self._estimates[job_id] = first_fraction, since_ms, ends_ms
 
     def progress(self, job_id: int) -> Progress | None:
         return self._progress.get(job_id)
@@ -89,24 +91,24 @@ class LiveJobOutput:
         keeps_slot: bool = False,
     ) -> None:
         """Record that the job has started a wait, or has ended it if `is_over` is set."""
-        found = self.awaited.get(job_id, {})
+        waits = self.awaited.get(job_id, {})
         if is_over:
-            found.pop(awaited, None)
-        elif len(found) < AWAITED_MAX and len(self.awaited) < JOBS_MAX:
-            found[awaited] = lock_owners[:AWAITED_MAX]
-            self.awaited[job_id] = found
+            waits.pop(awaited, None)
+        elif len(waits) < AWAITED_MAX and len(self.awaited) < JOBS_MAX:
+            waits[awaited] = lock_owners[:AWAITED_MAX]
+            self.awaited[job_id] = waits
             if keeps_slot:
-                self.keeping.add(job_id)
-        if not found:
+                self.slot_holders.add(job_id)
+        if not waits:
             self._forget_wait(job_id)
 
     def _forget_wait(self, job_id: int) -> None:
         self.awaited.pop(job_id, None)
-        self.keeping.discard(job_id)
+        self.slot_holders.discard(job_id)
 
     def _forget_waits(self) -> None:
         self.awaited.clear()
-        self.keeping.clear()
+        self.slot_holders.clear()
 
     def add_log(self, job_id: int, attempt: int, text: str, *, is_all: bool = False) -> None:
         """Append text to an attempt's log, and drop the oldest text above the limit. If `is_all` is
@@ -116,11 +118,11 @@ class LiveJobOutput:
         parts = self._logs.setdefault(job_id, [])
         if not parts or parts[-1][0] != attempt:
             parts.append((attempt, ""))
-        before = parts[-1][1]
-        between = "\n" if before and not before.endswith("\n") else ""
-        after = _end_of(text if is_all else before + between + text)
-        parts[-1] = (attempt, after)
-        self._logs_chars += len(after) - len(before)
+        old_text = parts[-1][1]
+        separator = "\n" if old_text and not old_text.endswith("\n") else ""
+        new_text = _log_tail(text if is_all else old_text + separator + text)
+        parts[-1] = (attempt, new_text)
+        self._logs_chars += len(new_text) - len(old_text)
         while self._logs_chars > LOGS_CHARS_MAX:
             self._forget_log(next(iter(self._logs)))
 

@@ -24,7 +24,7 @@ from quorate.wire.frames.from_node import Assignment
 class HeartbeatResponse(NamedTuple):
     """The response to a polling worker's heartbeat."""
 
-    gone: Attempts  # Attempts to stop without a report.
+    to_cancel: Attempts  # Attempts to stop without a report.
     stopping: Attempts  # Attempts to stop and report.
     drains: bool
     must_resend: bool  # A new leader asks the worker to resend its jobs' live output.
@@ -53,8 +53,8 @@ class PollSink:
     def send_cancel(self, attempts: Attempts) -> None:
         """Drop the attempts that were not fetched yet. The worker learns of the others at its next
         heartbeat."""
-        gone = set(attempts)
-        self.jobs = [job for job in self.jobs if (job.job_id, job.attempt) not in gone]
+        cancelled = set(attempts)
+        self.jobs = [job for job in self.jobs if (job.job_id, job.attempt) not in cancelled]
 
     def send_stop(self, attempts: Attempts) -> None:
         """Withdraw the attempts that were not fetched yet. The next heartbeat stops the others."""
@@ -85,7 +85,7 @@ class PollSink:
         """Wake the waiting poll, so that it checks its conditions again."""
         self._arrived.set()
 
-    async def arrival(self, wait_s: float) -> None:
+    async def wait_for_wakeup(self, wait_s: float) -> None:
         """Wait until the sink is woken or `wait_s` has passed."""
         self._arrived.clear()
         try:
@@ -172,7 +172,7 @@ class PollingWorkers:
             if left_s <= 0:
                 return
             self._registry.grant(session.worker_id, maximum - session.credit)
-            await sink.arrival(min(left_s, interval_s))
+            await sink.wait_for_wakeup(min(left_s, interval_s))
             session.seen_ms = self._clock.monotonic_ms()
 
     async def heartbeat(self, worker_id: int, running: Attempts) -> HeartbeatResponse:
@@ -181,27 +181,29 @@ class PollingWorkers:
         session, sink = self._session(worker_id)
         self._registry.note_alive(worker_id)
         now_ms = session.seen_ms
-        held = self._registry.held(worker_id)
-        await self._take_back_missing(worker_id, sink, held, set(running), now_ms)
+        held = self._registry.held_attempts(worker_id)
+        await self._release_missing(worker_id, sink, held, set(running), now_ms)
         await self._release_cancelled(worker_id, sink, set(running))
         await self._release_withdrawn(worker_id, sink)
         row = self._raft.state.tables.workers.get(worker_id)
-        cancelled = self._raft.state.tables.stopping.at_worker(worker_id)
+        cancelled = self._raft.state.tables.stopping.attempts_on_worker(worker_id)
         sink.cancelled = [(i, a) for i, a in running if cancelled.get(i) == a]
         functions = self._raft.state.tables.functions
-        lost = [(i, a) for i, a in running if held.get(i) != a and not functions.is_away(i, a)]
-        gone = lost + sink.cancelled
-        asked, slices = set[tuple[int, int]](), Slices(self._clock)
+        lost = [(i, a) for i, a in running if held.get(i) != a and not functions.is_suspended(i, a)]
+        to_cancel = lost + sink.cancelled
+        stop_requested, slices = set[tuple[int, int]](), Slices(self._clock)
         for part in asked_to_stop(self._raft.state, worker_id):
-            asked.update(part)
+            stop_requested.update(part)
             await slices.step()
-        stopping = [each for each in running if each in asked and each[0] not in cancelled]
+        stopping = [each for each in running if each in stop_requested and each[0] not in cancelled]
         must_resend, sink.is_new_leader = sink.is_new_leader, False
         # Repeat wake-ups for one TTL, because responses may be lost. After that the worker is lost
         # too.
         since_ms = self._raft.state.now_ms - self._ttl_ms
         woken = [(i, a) for i, a in running if functions.is_woken(i, since_ms)]
-        return HeartbeatResponse(gone, stopping, row is None or row.draining, must_resend, woken)
+        return HeartbeatResponse(
+            to_cancel, stopping, row is None or row.draining, must_resend, woken
+        )
 
     async def _release_cancelled(
         self, worker_id: int, sink: PollSink, claimed: set[tuple[int, int]]
@@ -211,7 +213,7 @@ class PollingWorkers:
         if ended:
             await self._registry.release(worker_id, [i for i, _ in ended], [a for _, a in ended])
 
-    async def _take_back_missing(
+    async def _release_missing(
         self, worker_id: int, sink: PollSink, held: dict[int, int], claimed: set[tuple[int, int]],
         now_ms: int,
     ) -> None:  # fmt: skip

@@ -65,7 +65,9 @@ Attempts = list[tuple[int, int]]
 # The time that a reconnected worker has to report its overrunning attempts.
 REPORT_GRACE_MS = 2_000
 AT_ONCE = 2_000  # Attempts to process before yielding to the event loop.
-SEND_AWAY_S = 0.2  # How long to wait for a new leader, so that workers can be redirected to it.
+REDIRECT_DELAY_S = (
+    0.2  # How long to wait for a new leader, so that workers can be redirected to it.
+)
 
 
 LOST_WORKERS_REMEMBERED = 1_000
@@ -100,11 +102,11 @@ class WorkerRegistry:
         self._clock = clock
         self._live = live
         self._grace_ms = reconnect_grace_ms
-        self._deprioritiser = Deprioritiser(self.completions.failures, self.follow_offer)
+        self._deprioritiser = Deprioritiser(self.completions.failures, self.update_eligibility)
         self.outages = Outages(reconnect_grace_ms)
-        self._verdicts = FailurePolicy(raft, self._now_ms, rng or random.Random())
+        self._failure_policy = FailurePolicy(raft, self._now_ms, rng or random.Random())
         self._wake: Callable[[], None] = lambda: None
-        self._watch: Callable[[Session], None] = lambda session: None
+        self._schedule_liveness_check: Callable[[Session], None] = lambda session: None
         self._to_redirect: list[Sink] = []
         raft.on_leadership(self._on_leadership)
         raft.on_leader(lambda leader: self._redirect_workers() if leader is not None else None)
@@ -116,9 +118,9 @@ class WorkerRegistry:
         """Set the callback for when a worker can take more jobs."""
         self._wake = wake
 
-    def on_watch(self, watch: Callable[[Session], None]) -> None:
+    def on_liveness_deadline(self, watch: Callable[[Session], None]) -> None:
         """Set the callback for when a session is new or its liveness deadline has moved earlier."""
-        self._watch = watch
+        self._schedule_liveness_check = watch
 
     # -- registration ----------------------------------------------------------------------------
 
@@ -128,16 +130,16 @@ class WorkerRegistry:
         """Register or reconnect a worker. Return its id, and the attempts in `running` that it no
         longer owns."""
         proof = LeadershipProof(self._raft, self._proposer)
-        held_before, claimed = self.held(known_id), set[tuple[int, int]]()
-        gone, kept = list[tuple[int, int]](), set[int]()
+        held_before, claimed = self.held_attempts(known_id), set[tuple[int, int]]()
+        stale, still_held = list[tuple[int, int]](), set[int]()
         for start in range(0, len(running), AT_ONCE):
             if len(running) > AT_ONCE:
                 await asyncio.sleep(0)
-            some = running[start : start + AT_ONCE]
-            claimed.update(some)
-            gone += [each for each in some if held_before.get(each[0]) != each[1]]
-            kept.update([each[0] for each in some if held_before.get(each[0]) == each[1]])
-        has_all = len(kept) == len(held_before)
+            batch = running[start : start + AT_ONCE]
+            claimed.update(batch)
+            stale += [each for each in batch if held_before.get(each[0]) != each[1]]
+            still_held.update([each[0] for each in batch if held_before.get(each[0]) == each[1]])
+        claims_all = len(still_held) == len(held_before)
         worker_id = await self._commit_registration(spec, known_id)
         try:
             # A deposed leader would make the worker drop jobs from the new leader.
@@ -152,8 +154,8 @@ class WorkerRegistry:
         session = Session(worker_id, None, self._clock.monotonic_ms(), self._grace_ms)
         self.add(session)
         while True:  # More assignments may commit during each release.
-            held = self.held(worker_id)
-            if has_all and held == held_before:
+            held = self.held_attempts(worker_id)
+            if claims_all and held == held_before:
                 break  # Skip the slow comparison. A worker may have 100,000 attempts.
             # Assigned, but the assignment never reached the worker: nobody runs these.
             missing = [attempt for attempt in held.items() if attempt not in claimed]
@@ -166,7 +168,7 @@ class WorkerRegistry:
         session.seen_ms = self._clock.monotonic_ms()
         asyncio.get_running_loop().call_soon(self._catch_up, worker_id, session)
         ended = held_before.items() - held.items() if held != held_before else ()
-        return worker_id, gone + [attempt for attempt in ended if attempt in claimed]
+        return worker_id, stale + [attempt for attempt in ended if attempt in claimed]
 
     async def _commit_registration(self, spec: WorkerSpec, known_id: int) -> int:
         row = self._raft.state.tables.workers.get(known_id)
@@ -181,7 +183,7 @@ class WorkerRegistry:
         assert isinstance(result, Registered), result
         return result.worker_id
 
-    def held(self, worker_id: int) -> dict[int, int]:
+    def held_attempts(self, worker_id: int) -> dict[int, int]:
         """Return the worker's attempts in the state as `{job id: attempt}`. This includes cancelled
         jobs that have not stopped yet."""
         return held_by(self._raft.state, worker_id)
@@ -201,16 +203,19 @@ class WorkerRegistry:
         result = await self._proposer.propose(RemoveWorker(worker_id, False, "left"))
         return result is not Rejected.UNKNOWN_WORKER
 
-    async def lose(self, worker_id: int, reason: str) -> None:
+    async def remove_lost(self, worker_id: int, reason: str) -> None:
         """Remove a worker that is presumed dead. The live logs of its jobs are saved with their
         attempts, because they exist only in this leader's memory."""
-        held, seen_ms = self.held(worker_id), self.last_seen_ms(worker_id) or self._now_ms()
+        held, seen_ms = (
+            self.held_attempts(worker_id),
+            self.last_seen_ms(worker_id) or self._now_ms(),
+        )
         session, texts = self.sessions.get(worker_id), self._live.log_texts(held)
         if session is not None and self.outages.record_loss(
             session, self.sessions.values(), len(held)
         ):
             seen_ms = 0
-        commands = self._verdicts.of_loss(worker_id, reason, held, texts, seen_ms)
+        commands = self._failure_policy.loss_commands(worker_id, reason, held, texts, seen_ms)
         await asyncio.gather(*map(self._proposer.propose, commands))
 
     # -- liveness --------------------------------------------------------------------------------
@@ -222,7 +227,7 @@ class WorkerRegistry:
         session.seen_ms = self._clock.monotonic_ms()
         if session.blocked_seconds:
             session.blocked_seconds = 0.0
-            self.follow_offer(session)
+            self.update_eligibility(session)
             self._wake()
 
     def blocked(self, worker_id: int, seconds: float) -> bool:
@@ -257,14 +262,14 @@ class WorkerRegistry:
     def overrunning_jobs(self, worker_id: int) -> list[int]:
         """Return the ids of the worker's jobs that still run after their timeout."""
         session = self.sessions.get(worker_id)
-        return sorted(job_id for job_id, _ in session.over) if session is not None else []
+        return sorted(job_id for job_id, _ in session.overrunning) if session is not None else []
 
     def gauges(self) -> dict[str, float]:
         """Count the blocked workers, and the attempts that still run after their timeout."""
         sessions = self.sessions.values()
         return {
             "workers_blocked": sum(1 for session in sessions if session.blocked_seconds),
-            "jobs_overrunning": sum(len(session.over) for session in sessions),
+            "jobs_overrunning": sum(len(session.overrunning) for session in sessions),
         }
 
     def report_usage(self, worker_id: int, usage: Usage) -> None:
@@ -299,10 +304,10 @@ class WorkerRegistry:
 
         return write
 
-    def overrunning(self, worker_id: int, attempts: Attempts) -> None:
+    def set_overrunning(self, worker_id: int, attempts: Attempts) -> None:
         """Replace the set of the worker's attempts that still run after their timeout."""
         if (session := self.sessions.get(worker_id)) is not None:
-            session.over = frozenset(attempts)
+            session.overrunning = frozenset(attempts)
 
     def may_still_run(self, job: Job) -> bool:
         """Return whether this timed-out attempt may still be running, so that a retry would overlap
@@ -310,7 +315,11 @@ class WorkerRegistry:
         session = self.sessions.get(job.worker_id)
         if session is None:
             return False
-        if session.sink is None or session.blocked_seconds or (job.id, job.attempt) in session.over:
+        if (
+            session.sink is None
+            or session.blocked_seconds
+            or (job.id, job.attempt) in session.overrunning
+        ):
             return True
         return self._clock.monotonic_ms() - session.connected_ms < REPORT_GRACE_MS
 
@@ -320,13 +329,13 @@ class WorkerRegistry:
         if old is not None:
             self.capacity.dismiss(old)
         self.sessions[session.worker_id] = session
-        self._watch(session)
+        self._schedule_liveness_check(session)
 
     def connect(self, session: Session, sink: Sink) -> None:
         """Attach the sink through which messages are sent to this worker."""
         session.sink = sink
         session.connected_ms = self._clock.monotonic_ms()
-        self.follow_offer(session)
+        self.update_eligibility(session)
 
     def disconnected(self, worker_id: int, sink: Sink) -> None:
         """Record a broken connection, and start the worker's grace period for reconnecting."""
@@ -336,7 +345,7 @@ class WorkerRegistry:
             session.sink = None
             session.credit = 0
             session.disconnected_at_ms = self._clock.monotonic_ms()
-            self._watch(session)
+            self._schedule_liveness_check(session)
 
     def note_api_key(self, worker_id: int, key: str) -> None:
         """Record the id of the API key that the worker has presented, if any."""
@@ -368,9 +377,9 @@ class WorkerRegistry:
         """Add `credit`, which may be negative, to the number of jobs that the worker can take."""
         session = self.sessions.get(worker_id)
         if session is not None:
-            had, session.credit = session.credit, max(session.credit + credit, 0)
+            previous_credit, session.credit = session.credit, max(session.credit + credit, 0)
             # Otherwise no job was waiting for this credit.
-            if credit > 0 and (not had or session.is_reserved):
+            if credit > 0 and (not previous_credit or session.is_reserved):
                 self._wake()
 
     # -- results ---------------------------------------------------------------------------------
@@ -384,9 +393,9 @@ class WorkerRegistry:
         logs: list[str | None] | None,
     ) -> list[int]:
         """Commit successes. Return the ids of the jobs whose attempts were stale."""
-        answer = FutureCallback[list[int]]()
-        self.completions.add(Report(worker_id, job_ids, attempts, outputs, logs, answer))
-        return await answer.future
+        callback = FutureCallback[list[int]]()
+        self.completions.add(Report(worker_id, job_ids, attempts, outputs, logs, callback))
+        return await callback.future
 
     async def fail(self, worker_id: int, errors: Sequence[AttemptError]) -> list[int]:
         """Commit failures with their retry times. Return the ids of the jobs that were rejected."""
@@ -395,7 +404,7 @@ class WorkerRegistry:
             self._deprioritiser.failed(session, errors)
             # Only the watchdog can report for a blocked worker.
             session.has_culprit |= session.blocked_seconds > 0
-        for command in self._verdicts.commands(worker_id, errors):
+        for command in self._failure_policy.commands(worker_id, errors):
             refused += await self._propose_for_refused_ids(command)
         return refused
 
@@ -468,7 +477,7 @@ class WorkerRegistry:
         if self._raft.leader_http is not None:
             self._redirect_workers()
         elif self._to_redirect:
-            asyncio.get_running_loop().call_later(SEND_AWAY_S, self._redirect_workers)
+            asyncio.get_running_loop().call_later(REDIRECT_DELAY_S, self._redirect_workers)
 
     def _redirect_workers(self) -> None:
         """Redirect this former leader's workers to the new leader."""
@@ -488,46 +497,46 @@ class WorkerRegistry:
             if session is not None and session.sink is not None:
                 session.sink.send_stop([(job_id, attempt)])
         for worker_id in effects.workers_changed:
-            self._follow_change(worker_id)
+            self._on_worker_changed(worker_id)
         for worker_id in effects.workers_left:
-            gone = self.sessions.pop(worker_id, None)
+            removed = self.sessions.pop(worker_id, None)
             self.completions.failures.pop(worker_id, None)
-            if gone is not None:
-                self.capacity.dismiss(gone)
-            if gone is not None and gone.sink is not None:
-                gone.sink.close_moved(self._raft.leader_http)
+            if removed is not None:
+                self.capacity.dismiss(removed)
+            if removed is not None and removed.sink is not None:
+                removed.sink.close_moved(self._raft.leader_http)
 
     def _catch_up(self, worker_id: int, session: Session) -> None:
         """Resend the drain and stop requests that the worker may have missed while disconnected."""
-        self._follow_change(worker_id)
+        self._on_worker_changed(worker_id)
         self._resend_stops(session, asked_to_stop(self._raft.state, worker_id))
 
     def _resend_stops(self, session: Session, to_stop: Iterator[Attempts]) -> None:
         """Resend stop requests, one batch per turn of the event loop. New requests are sent
         directly."""
-        asked, is_here = next(to_stop, None), self.sessions.get(session.worker_id) is session
-        if asked is not None and session.sink is not None and is_here:
-            if asked:
-                session.sink.send_stop(asked)
+        batch, is_current = next(to_stop, None), self.sessions.get(session.worker_id) is session
+        if batch is not None and session.sink is not None and is_current:
+            if batch:
+                session.sink.send_stop(batch)
             asyncio.get_running_loop().call_soon(self._resend_stops, session, to_stop)
 
-    def _follow_change(self, worker_id: int) -> None:
+    def _on_worker_changed(self, worker_id: int) -> None:
         session = self.sessions.get(worker_id)
         row = self._raft.state.tables.workers.get(worker_id)
         if session is None or row is None:
             return
-        self.follow_offer(session)
+        self.update_eligibility(session)
         if row.draining and not session.draining:
             session.draining = True
             if session.sink is not None:
                 session.sink.send_drain()
 
-    def follow_offer(self, session: Session) -> None:
+    def update_eligibility(self, session: Session) -> None:
         """Update whether the worker can be given jobs. It cannot while it is draining,
         disconnected, reserved for a quarantined job or blocked."""
         row = self._raft.state.tables.workers.get(session.worker_id)
-        is_free = self.sessions.get(session.worker_id) is session and not session.is_closed
-        if row is None or row.draining or session.sink is None or not is_free:
+        is_available = self.sessions.get(session.worker_id) is session and not session.is_closed
+        if row is None or row.draining or session.sink is None or not is_available:
             self.capacity.dismiss(session)
         else:
             self.capacity.admit(session, row.spec)
@@ -539,7 +548,7 @@ class Outages:
 
     def __init__(self, reconnect_grace_ms: int) -> None:
         # A job that crashed one worker reaches the next only after the reconnect grace period.
-        self._together_ms = reconnect_grace_ms // 2
+        self._window_ms = reconnect_grace_ms // 2
         self._last_ms = -reconnect_grace_ms
         self.jobs: dict[int, int] = {}  # The job count of each recently lost worker.
 
@@ -555,11 +564,11 @@ class Outages:
         self._last_ms = at_ms
         return (
             session.has_culprit
-            or abs(at_ms - last_ms) < self._together_ms
+            or abs(at_ms - last_ms) < self._window_ms
             or any(
                 other.sink is None
                 and other is not session
-                and abs(other.disconnected_at_ms - at_ms) < self._together_ms
+                and abs(other.disconnected_at_ms - at_ms) < self._window_ms
                 for other in sessions
             )
         )
@@ -577,12 +586,12 @@ class Deprioritiser:
     at fault, all workers are deprioritised, which changes nothing.
     """
 
-    def __init__(self, failures: dict[int, int], follow: Callable[[Session], None]) -> None:
+    def __init__(self, failures: dict[int, int], on_change: Callable[[Session], None]) -> None:
         """Set up the tracking of failing workers. `failures` counts consecutive failures by worker
-        id, and is reset elsewhere on a success. `follow` is called with a session whose priority
+        id, and is reset elsewhere on a success. `on_change` is called with a session whose priority
         has changed."""
         self._failures = failures
-        self._follow = follow
+        self._on_change = on_change
 
     def failed(self, session: Session, errors: Sequence[AttemptError]) -> None:
         count = sum(error.retryable and not error.postpones for error in errors)
@@ -597,13 +606,13 @@ class Deprioritiser:
         if session.is_last:
             return
         session.is_last = True
-        self._follow(session)
+        self._on_change(session)
         asyncio.get_running_loop().call_later(DEPRIORITISED_S, self._restore, session)
 
     def _restore(self, session: Session) -> None:
         session.is_last = False
         self._failures.pop(session.worker_id, None)
-        self._follow(session)
+        self._on_change(session)
 
 
 def send_wakeups_to_workers(raft: RaftState, registry: WorkerRegistry) -> WorkerRegistry:
@@ -639,13 +648,13 @@ def held_by(state: State, worker_id: int) -> dict[int, int]:
     """Return the worker's attempts in the state as `{job id: attempt}`, including cancelled
     ones."""
     row = state.tables.workers.get(worker_id)
-    return {} if row is None else row.running | state.tables.stopping.at_worker(worker_id)
+    return {} if row is None else row.running | state.tables.stopping.attempts_on_worker(worker_id)
 
 
 def asked_to_stop(state: State, worker_id: int) -> Iterator[list[tuple[int, int]]]:
     """Yield the worker's attempts that were asked to stop, cancelled jobs first. They come in
     batches, because a worker may have 100,000 jobs."""
-    if cancelled := state.tables.stopping.at_worker(worker_id):
+    if cancelled := state.tables.stopping.attempts_on_worker(worker_id):
         yield list(cancelled.items())
     worker = state.tables.workers.get(worker_id)
     job_ids = iter(list(worker.running) if worker is not None else ())

@@ -25,7 +25,7 @@ from cluster.machine.commands import (
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
 from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_7, LEVEL_9
 from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT
-from cluster.machine.jobs.ending.worker_gone import could_explain, loss, was_lost_before
+from cluster.machine.jobs.ending.worker_gone import could_have_crashed_worker, loss, was_lost_before
 from cluster.machine.tables import Job
 from cluster.policy.outage_error_detection import means_outage
 from cluster.policy.retry_backoff import retry_delay_ms
@@ -33,7 +33,7 @@ from cluster.raft_state import RaftState
 
 POSTPONED_MIN_MS = 100  # A task that always postpones itself must not keep the cluster busy.
 
-LAST_WORDS_CHARS_MAX = 256 << 10  # The live log text that is saved for all jobs of one lost worker.
+LOST_LOGS_CHARS_MAX = 256 << 10  # The live log text that is saved for all jobs of one lost worker.
 
 
 class FailurePolicy:
@@ -48,31 +48,31 @@ class FailurePolicy:
         """Build the commands for a worker's failure reports. At a feature level without
         `PostponeJobs`, a postponement counts as a failure."""
         may_postpone = self._raft.feature_level >= COMMAND_LEVELS[PostponeJobs]
-        breaks = self._breaks()
+        has_breakers = self._has_breakers()
         failures: list[JobFailure] = []
         outages: list[JobFailure] = []
-        later: list[JobPostponement] = []
+        postponements: list[JobPostponement] = []
         now_ms = self._now_ms()
         for error in errors:
             if error.postpones and may_postpone:
-                later.append(_postponement(error, now_ms))
-            elif breaks and error.retryable and means_outage(error.error_type):
+                postponements.append(_postponement(error, now_ms))
+            elif has_breakers and error.retryable and means_outage(error.error_type):
                 outages.append(self._failure(error, now_ms))
             else:
                 failures.append(self._failure(error, now_ms))
-        commands: list[Command] = [PostponeJobs(worker_id, later)] if later else []
+        commands: list[Command] = [PostponeJobs(worker_id, postponements)] if postponements else []
         if outages:
             commands.append(FailByOutage(worker_id, outages))
         if failures or not commands:
             commands.append(FailJobs(worker_id, failures))
         return commands
 
-    def of_loss(
+    def loss_commands(
         self,
         worker_id: int,
         reason: str,
         held: Iterable[int],
-        texts: Mapping[int, str],
+        log_texts: Mapping[int, str],
         seen_ms: int,
     ) -> list[Command]:
         """Build the commands that remove a lost worker and end its attempts.
@@ -84,36 +84,43 @@ class FailurePolicy:
         """
         state = self._raft.state
         jobs = state.tables.jobs.rows_of(sorted(held))
-        able = [*islice((job.id for job in jobs if seen_ms and could_explain(job, seen_ms)), 2)]
-        is_shared = len(jobs) > 1 or not seen_ms
-        knows_shared = self._raft.feature_level >= LEVEL_7
-        apart = set(texts)
-        if is_shared and len(able) == 1:
-            apart.add(able[0])
-        again = {job.id for job in jobs if was_lost_before(job)}
-        if self._raft.feature_level >= LEVEL_9 or (is_shared and not knows_shared):
-            apart |= again
-        most = LAST_WORDS_CHARS_MAX // max(len(texts), 1)
-        ends = [
-            loss(
-                state, job, reason, texts.get(job.id, "")[-most:],
-                is_shared=is_shared and able != [job.id],
+        suspect_ids = [
+            *islice(
+                (job.id for job in jobs if seen_ms and could_have_crashed_worker(job, seen_ms)), 2
             )
-            for job in state.tables.jobs.rows_of(sorted(apart))
+        ]
+        is_shared = len(jobs) > 1 or not seen_ms
+        supports_shared = self._raft.feature_level >= LEVEL_7
+        failed_individually = set(log_texts)
+        if is_shared and len(suspect_ids) == 1:
+            failed_individually.add(suspect_ids[0])
+        lost_before = {job.id for job in jobs if was_lost_before(job)}
+        if self._raft.feature_level >= LEVEL_9 or (is_shared and not supports_shared):
+            failed_individually |= lost_before
+        log_chars_max = LOST_LOGS_CHARS_MAX // max(len(log_texts), 1)
+        failures = [
+            loss(
+                state, job, reason, log_texts.get(job.id, "")[-log_chars_max:],
+                is_shared=is_shared and suspect_ids != [job.id],
+            )
+            for job in state.tables.jobs.rows_of(sorted(failed_individually))
         ]  # fmt: skip
-        ends = [self._with_pause(end) if end.job_id in again else end for end in ends]
-        removal = RemoveWorker(worker_id, True, reason, is_shared and knows_shared)
-        return [FailJobs(worker_id, ends), removal] if ends else [removal]
+        failures = [
+            self._with_backoff(failure) if failure.job_id in lost_before else failure
+            for failure in failures
+        ]
+        removal = RemoveWorker(worker_id, True, reason, is_shared and supports_shared)
+        return [FailJobs(worker_id, failures), removal] if failures else [removal]
 
-    def _with_pause(self, end: JobFailure) -> JobFailure:
+    def _with_backoff(self, failure: JobFailure) -> JobFailure:
         """Apply the normal retry backoff to a job that may be crashing workers, so that they have
         time to restart."""
-        job = self._raft.state.tables.jobs.get(end.job_id)
-        if job is None or not end.retry_at_ms or not end.error_type:
-            return end
-        return replace(end, retry_at_ms=self._retry_at_ms(job, self._now_ms(), None))
+        job = self._raft.state.tables.jobs.get(failure.job_id)
+        if job is None or not failure.retry_at_ms or not failure.error_type:
+            return failure
+        return replace(failure, retry_at_ms=self._retry_at_ms(job, self._now_ms(), None))
 
-    def _breaks(self) -> bool:
+    def _has_breakers(self) -> bool:
         """Return whether any circuit breaker is configured."""
         return views.has_breakers(self._raft.state)
 

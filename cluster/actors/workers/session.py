@@ -32,7 +32,7 @@ class Session:
         "is_last",
         "is_reserved",
         "key_id",
-        "over",
+        "overrunning",
         "polls",
         "pool",
         "seen_ms",
@@ -45,12 +45,12 @@ class Session:
         self.worker_id = worker_id
         self.sink = sink
         self._credit = 0
-        self.pool: Pool | None = None  # see `enter`
+        self.pool: Pool | None = None  # see `set_pool`
         self.draining = False
         self.seen_ms = now_ms
         self.disconnected_at_ms = now_ms if sink is None else 0
         self.grace_ms = grace_ms
-        self.check_slot: int | None = None  # see `Watch`
+        self.check_slot: int | None = None  # see `LivenessTimers`
         self.is_last = False  # Gets jobs only when other workers are full. See `Deprioritiser`.
         self.is_reserved = False  # Reserved for a single job. See `Quarantine`.
         self.has_culprit = False  # The watchdog has identified the job that blocks this worker.
@@ -58,7 +58,7 @@ class Session:
         self.connected_ms = 0
         self.key_id: str | None = None  # The API key that it has presented; None: not yet known.
         # Attempts that still run after their timeout.
-        self.over: frozenset[tuple[int, int]] = frozenset()
+        self.overrunning: frozenset[tuple[int, int]] = frozenset()
         # How long the worker's interpreter was blocked at the watchdog's last report. It is 0 again
         # once the worker itself has been heard from.
         self.blocked_seconds = 0.0
@@ -83,7 +83,7 @@ class Session:
                 pool.capacity.news[self] = None
         self._credit = credit
 
-    def enter(self, pool: Pool | None) -> None:
+    def set_pool(self, pool: Pool | None) -> None:
         """Move the session to `pool`, where the dispatcher finds it. None removes it from its
         pool."""
         if self.pool is not None:

@@ -30,15 +30,15 @@ from quorate.wire.frames.from_worker import PiecesItem
 JOB_BYTES_MAX = 1 << 20
 ALL_BYTES_MAX = 256 << 20  # Above this, the oldest jobs lose their chunks.
 JOBS_MAX = 100_000
-KEPT_S = 60.0  # after the end of the job
+RETENTION_S = 60.0  # after the end of the job
 CHUNK_BYTES, PART_BYTES = 48, 300  # The memory overhead per chunk and per `Part`.
 SEND_BYTES = 64 << 10  # Sent to a reader at a time.
-PAUSE_S = 0.005  # The minimum interval between wake-ups of readers.
-PAUSE_FOR_EACH_S = 50e-6  # The interval per reader, which limits readers to half a core.
+WAKE_INTERVAL_S = 0.005  # The minimum interval between wake-ups of readers.
+WAKE_INTERVAL_PER_READER_S = 50e-6  # The interval per reader, which limits readers to half a core.
 ENDS_MAX = 1_000  # Attempts per job whose chunk counts are recorded.
 YOUNG_S = 15.0  # For this long after an election, workers may still be resending chunks.
 
-Place = tuple[int, int]  # (attempt, chunk number). (2, 0) is just before attempt 2.
+ChunkPosition = tuple[int, int]  # (attempt, chunk number). (2, 0) is just before attempt 2.
 START = (0, 0)
 # A job id, or (job id, worker id, attempt) for a finished job, where the sender cannot be verified.
 Key = int | tuple[int, int, int]
@@ -63,7 +63,7 @@ class Part(Struct):
     interrupted: tuple[bytes, ...] = ()
 
     @property
-    def last(self) -> Place:
+    def last(self) -> ChunkPosition:
         return self.attempt, self.first + (0 if self.restarts else len(self.texts) - 1)
 
     @property
@@ -77,15 +77,15 @@ class BufferedStream:
 
     def __init__(self, *, is_complete: bool) -> None:
         self.last = START
-        self.over = 0  # The latest attempt whose stream is complete.
+        self.completed_attempt = 0  # The latest attempt whose stream is complete.
         self.size = 0
         self.is_complete = is_complete  # Whether this leader has seen the stream from its start.
         self.attempt = 0  # The latest attempt that has streamed while it was running.
         self.streamed: dict[bytes, int] = {}  # Its steps; see `interrupted_steps`.
         self._parts: list[Part] = []
         self._steps: set[bytes] = set()  # The steps with chunks that no restart has voided.
-        self._ends: dict[int, int] = {}  # the last number of each attempt
-        self._cached_range: tuple[Place, bytes, Place] = (START, b"", START)
+        self._last_numbers: dict[int, int] = {}  # the last number of each attempt
+        self._cached_range: tuple[ChunkPosition, bytes, ChunkPosition] = (START, b"", START)
         self._text = b""
 
     def add(self, item: PiecesItem, interrupted: Sequence[bytes] = ()) -> None:
@@ -94,24 +94,24 @@ class BufferedStream:
             return
         if item.is_last:
             if self.last == (item.attempt, item.number - 1):
-                self.over, self.last = item.attempt, (item.attempt + 1, 0)
+                self.completed_attempt, self.last = item.attempt, (item.attempt + 1, 0)
             return
-        known = self.known(item.attempt)
-        texts = item.pieces[max(known + 1 - item.number, 0) :]
+        last_number = self.last_chunk_number(item.attempt)
+        texts = item.pieces[max(last_number + 1 - item.number, 0) :]
         if item.restarts:
-            if item.number > known:
-                is_news = item.step in self._steps or not self.is_complete
+            if item.number > last_number:
+                must_announce = item.step in self._steps or not self.is_complete
                 self._steps.discard(item.step)
                 others = tuple(step for step in interrupted if step in self._steps)
                 self._steps.difference_update(others)
-                self._append(item, item.number, item.step if is_news else None, [], others)
+                self._append(item, item.number, item.step if must_announce else None, [], others)
         elif texts:
             self._steps.add(item.step)
-            self._append(item, max(item.number, known + 1), item.step, texts)
+            self._append(item, max(item.number, last_number + 1), item.step, texts)
 
-    def known(self, attempt: int) -> int:
+    def last_chunk_number(self, attempt: int) -> int:
         """Return the number of the last chunk received from this attempt."""
-        return self._ends.get(attempt, 0)
+        return self._last_numbers.get(attempt, 0)
 
     def _append(
         self,
@@ -131,11 +131,11 @@ class BufferedStream:
             self._parts.append(part)
             self.size += part.size
         self.last = part.last
-        self._ends[item.attempt] = self.last[1]
+        self._last_numbers[item.attempt] = self.last[1]
         if self.size > JOB_BYTES_MAX:
-            self.cut(JOB_BYTES_MAX * 15 // 16)
+            self.trim(JOB_BYTES_MAX * 15 // 16)
 
-    def cut(self, bytes_max: int) -> None:
+    def trim(self, bytes_max: int) -> None:
         """Drop the oldest chunks until the buffer fits into `bytes_max`."""
         while self._parts and self.size > bytes_max:
             part = self._parts[0]
@@ -150,68 +150,72 @@ class BufferedStream:
             del part.texts[:count]
             part.first += count
 
-    def after(self, place: Place, tail: bytes) -> tuple[bytes, Place]:
-        """Return the server-sent events after `place`, and the reader's new position. `tail` is
-        appended to each event id."""
-        if place >= self.last:
-            return b"", place
-        if self._cached_range[:2] != (place, tail) or self._cached_range[2] != self.last:
+    def events_after(
+        self, position: ChunkPosition, id_suffix: bytes
+    ) -> tuple[bytes, ChunkPosition]:
+        """Return the server-sent events after `position`, and the reader's new position.
+        `id_suffix` is appended to each event id."""
+        if position >= self.last:
+            return b"", position
+        if self._cached_range[:2] != (position, id_suffix) or self._cached_range[2] != self.last:
             events = bytearray()
-            reached = self._notify(events, place, tail)
-            self._text, self._cached_range = bytes(events), (place, tail, reached)
+            reached = self._append_events(events, position, id_suffix)
+            self._text, self._cached_range = bytes(events), (position, id_suffix, reached)
         return self._text, self._cached_range[2]
 
-    def _notify(self, events: bytearray, place: Place, tail: bytes) -> Place:
-        at = len(self._parts)
-        while at and self._parts[at - 1].last > place:
-            at -= 1
-        for part in self._parts[at:]:
+    def _append_events(
+        self, events: bytearray, position: ChunkPosition, id_suffix: bytes
+    ) -> ChunkPosition:
+        start_index = len(self._parts)
+        while start_index and self._parts[start_index - 1].last > position:
+            start_index -= 1
+        for part in self._parts[start_index:]:
             if len(events) > SEND_BYTES:
-                return place
+                return position
             attempt, first = part.attempt, part.first
-            skipped = max(place[1] + 1 - first, 0) if attempt == place[0] else 0
-            if not self._follows(place, (attempt, first + skipped)):
-                is_known = attempt == place[0] or (attempt == 1 and place == START)
-                missing = first - place[1] - 1 if is_known else None
-                id_ = b"p%d.%d%b" % (attempt, first - 1, tail)
+            skipped = max(position[1] + 1 - first, 0) if attempt == position[0] else 0
+            if not self._follows(position, (attempt, first + skipped)):
+                is_known = attempt == position[0] or (attempt == 1 and position == START)
+                missing = first - position[1] - 1 if is_known else None
+                id_ = b"p%d.%d%b" % (attempt, first - 1, id_suffix)
                 events += _event(b"gap", id_, b'{"pieces":%b}' % _encode(missing))
             step = b"" if not part.step else b',"step":%b' % part.step
             if part.restarts:
                 for name in part.interrupted:  # A reader that resumes here gets all of them again.
-                    id_ = b"p%d.%d%b" % (attempt, first - 1, tail)
+                    id_ = b"p%d.%d%b" % (attempt, first - 1, id_suffix)
                     events += _event(b"restart", id_, b'{"step":%b}' % name)
                 if part.step is not None:
-                    id_ = b"p%d.%d%b" % (attempt, first, tail)
+                    id_ = b"p%d.%d%b" % (attempt, first, id_suffix)
                     events += _event(b"restart", id_, b"{%b}" % step[1:])
-                place = attempt, first
+                position = attempt, first
                 continue
             for number, text in enumerate(part.texts[skipped:], first + skipped):
                 events += b'event: piece\nid: p%d.%d%b\ndata: {"value":%b%b}\n\n' % (
-                    attempt, number, tail, text, step,
+                    attempt, number, id_suffix, text, step,
                 )  # fmt: skip
-                place = attempt, number
+                position = attempt, number
                 if len(events) > SEND_BYTES:
-                    return place
+                    return position
         # The attempt has ended. A bare id is no event, but the reader remembers it.
-        if place < self.last:
-            if self._ends.get(place[0]) != place[1]:
-                events += _event(b"gap", b"p%d.%d%b" % (*self.last, tail), b'{"pieces":null}')
-            events += b"id: p%d.%d%b\n\n" % (*self.last, tail)
+        if position < self.last:
+            if self._last_numbers.get(position[0]) != position[1]:
+                events += _event(b"gap", b"p%d.%d%b" % (*self.last, id_suffix), b'{"pieces":null}')
+            events += b"id: p%d.%d%b\n\n" % (*self.last, id_suffix)
         return self.last
 
-    def _follows(self, place: Place, following: Place) -> bool:
-        """Return whether `following` comes directly after `place`, with no chunk missing."""
-        (attempt, number), (next_attempt, next_number) = place, following
+    def _follows(self, position: ChunkPosition, following: ChunkPosition) -> bool:
+        """Return whether `following` comes directly after `position`, with no chunk missing."""
+        (attempt, number), (next_attempt, next_number) = position, following
         if attempt == next_attempt or next_number != 1:
             return attempt == next_attempt and next_number == number + 1
-        if place == START:
-            return next_attempt == min(self._ends)
-        return number == 0 or self._ends.get(attempt) == number
+        if position == START:
+            return next_attempt == min(self._last_numbers)
+        return number == 0 or self._last_numbers.get(attempt) == number
 
     def void_at_end(self, attempt: int) -> bool:
         """Return whether the chunks sent outside of steps are obsolete. Such code runs again in
         every attempt, so they are obsolete if the final attempt sent nothing."""
-        return b"" in self._steps and max(self._ends, default=attempt) < attempt
+        return b"" in self._steps and max(self._last_numbers, default=attempt) < attempt
 
 
 def _event(kind: bytes, id_: bytes, data: bytes) -> bytes:
@@ -223,12 +227,14 @@ class StreamBuffers:
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
-        self._sent: dict[Key, BufferedStream] = {}
-        self._ends: dict[int, dict[int, int]] = {}  # By job and attempt, how many pieces it sent.
+        self._streams: dict[Key, BufferedStream] = {}
+        self._chunk_counts: dict[
+            int, dict[int, int]
+        ] = {}  # By job and attempt, how many pieces it sent.
         self._size = 0
         self._readers: dict[int, set[asyncio.Event]] = {}
         self._readers_count = 0
-        self._news: set[int] = set()
+        self._updated_jobs: set[int] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._woken_s = 0.0
         self._leads_since_ms = self._leads_since_s = 0.0
@@ -238,7 +244,7 @@ class StreamBuffers:
 
     # -- workers ---------------------------------------------------------------------------------
 
-    def take(
+    def add_chunks(
         self, worker_id: int, items: Sequence[PiecesItem], data_keys: DataKeys | None = None
     ) -> None:
         """Add chunks from a worker's running or just finished jobs. A `worker_id` of 0 matches any
@@ -251,39 +257,39 @@ class StreamBuffers:
             if item.is_last:
                 self.note_end(item.job_id, item.attempt, item.number - 1)
             if job is None:
-                if item.job_id in self._sent:
+                if item.job_id in self._streams:
                     continue  # All of the job's chunks arrived before it ended.
                 key = item.job_id, worker_id, item.attempt
             elif job.attempt != item.attempt or worker_id not in (0, job.worker_id):
                 continue  # The attempt is stale.
-            check(item)
-            sent = self._sent.get(key) or self._begin(key)
-            before = sent.size
+            validate_chunks(item)
+            stream = self._streams.get(key) or self._begin(key)
+            before = stream.size
             is_running = job is not None and job.state == RUNNING
-            sent.add(item, self._track_steps(sent, item, data_keys) if is_running else ())
-            self._size += sent.size - before
+            stream.add(item, self._track_steps(stream, item, data_keys) if is_running else ())
+            self._size += stream.size - before
             if item.job_id in self._readers:
-                self._news.add(item.job_id)
+                self._updated_jobs.add(item.job_id)
         if self._size > ALL_BYTES_MAX:
             self._make_room()
-        if self._news and self._timer is None:
+        if self._updated_jobs and self._timer is None:
             loop = asyncio.get_running_loop()
-            pause_s = max(PAUSE_S, PAUSE_FOR_EACH_S * self._readers_count)
+            pause_s = max(WAKE_INTERVAL_S, WAKE_INTERVAL_PER_READER_S * self._readers_count)
             self._timer = loop.call_at(max(self._woken_s + pause_s, loop.time()), self._notify)
 
     def _track_steps(
-        self, sent: BufferedStream, item: PiecesItem, data_keys: DataKeys | None
+        self, stream: BufferedStream, item: PiecesItem, data_keys: DataKeys | None
     ) -> Sequence[bytes]:
         """Record which step is streaming. For an attempt's first item, return the steps that were
         interrupted before that attempt."""
         row = self._raft.state.tables.functions.find(item.job_id)
         interrupted: Sequence[bytes] = ()
-        if item.attempt > sent.attempt:
-            if sent.streamed:
-                interrupted = interrupted_steps(sent.streamed, sent.attempt, row, data_keys)
-            sent.attempt, sent.streamed = item.attempt, {}
+        if item.attempt > stream.attempt:
+            if stream.streamed:
+                interrupted = interrupted_steps(stream.streamed, stream.attempt, row, data_keys)
+            stream.attempt, stream.streamed = item.attempt, {}
         if item.step and item.pieces:
-            sent.streamed[item.step] = 0 if row is None else row.restarts
+            stream.streamed[item.step] = 0 if row is None else row.restarts
         return interrupted
 
     def note_end(self, job_id: int, attempt: int, count: int) -> None:
@@ -291,65 +297,65 @@ class StreamBuffers:
         job = self._raft.state.tables.jobs.get(job_id)
         if job is not None and attempt >= job.attempt + (job.state != RUNNING):
             return  # It runs, or has not begun.
-        if job_id not in self._ends:
-            if len(self._ends) >= JOBS_MAX:
-                del self._ends[next(iter(self._ends))]
-            asyncio.get_running_loop().call_later(KEPT_S, self._ends.pop, job_id, None)
-        ends = self._ends.setdefault(job_id, {})
+        if job_id not in self._chunk_counts:
+            if len(self._chunk_counts) >= JOBS_MAX:
+                del self._chunk_counts[next(iter(self._chunk_counts))]
+            asyncio.get_running_loop().call_later(RETENTION_S, self._chunk_counts.pop, job_id, None)
+        ends = self._chunk_counts.setdefault(job_id, {})
         if len(ends) < ENDS_MAX:
             ends.setdefault(attempt, count)
         self._wake(job_id)
 
-    def next_of(self, job_id: int, attempt: int) -> int:
+    def next_chunk_number(self, job_id: int, attempt: int) -> int:
         """Return the number of the next chunk that is expected from this attempt."""
-        sent = self._sent.get(job_id)
-        return 1 if sent is None else sent.known(attempt) + 1
+        stream = self._streams.get(job_id)
+        return 1 if stream is None else stream.last_chunk_number(attempt) + 1
 
     def _begin(self, key: Key) -> BufferedStream:
-        if len(self._sent) >= JOBS_MAX:
-            self._forget(next(iter(self._sent)))
+        if len(self._streams) >= JOBS_MAX:
+            self._forget(next(iter(self._streams)))
         job = self._raft.state.tables.jobs.get(key) if isinstance(key, int) else None
         is_complete = job is not None and job.created_ms >= self._leads_since_ms
-        self._sent[key] = sent = BufferedStream(is_complete=is_complete)
+        self._streams[key] = stream = BufferedStream(is_complete=is_complete)
         if job is None:
-            self._keep_a_while(key)
-        return sent
+            self._schedule_expiry(key)
+        return stream
 
     def _make_room(self) -> None:
-        for sent in self._sent.values():
-            before = sent.size
-            sent.cut(0)
-            self._size += sent.size - before
+        for stream in self._streams.values():
+            before = stream.size
+            stream.trim(0)
+            self._size += stream.size - before
             if self._size <= ALL_BYTES_MAX * 15 // 16:
                 return
 
     def _forget(self, key: Key) -> None:
-        if (sent := self._sent.pop(key, None)) is not None:
-            self._size -= sent.size
+        if (stream := self._streams.pop(key, None)) is not None:
+            self._size -= stream.size
 
     # -- readers ---------------------------------------------------------------------------------
 
     @contextmanager
     def reader(self, job_id: int) -> Iterator[asyncio.Event]:
         """Register a reader. The yielded event is set when the job sends chunks or ends."""
-        news, readers = asyncio.Event(), self._readers.setdefault(job_id, set())
-        readers.add(news)
+        wakeup, readers = asyncio.Event(), self._readers.setdefault(job_id, set())
+        readers.add(wakeup)
         self._readers_count += 1
         try:
-            yield news
+            yield wakeup
         finally:
             self._readers_count -= 1
-            readers.discard(news)
+            readers.discard(wakeup)
             if not readers and self._readers.get(job_id) is readers:
                 del self._readers[job_id]
 
-    def sent(self, job_id: int, worker_id: int, attempt: int) -> BufferedStream | None:
+    def stream_of(self, job_id: int, worker_id: int, attempt: int) -> BufferedStream | None:
         """Return the job's buffered stream. `worker_id` and `attempt` identify its last attempt."""
-        return self._sent.get(job_id) or self._sent.get((job_id, worker_id, attempt))
+        return self._streams.get(job_id) or self._streams.get((job_id, worker_id, attempt))
 
-    def ends_of(self, job_id: int) -> Mapping[int, int]:
+    def chunk_counts_of(self, job_id: int) -> Mapping[int, int]:
         """Return the chunk count of each of the job's recently ended attempts."""
-        return self._ends.get(job_id, {})
+        return self._chunk_counts.get(job_id, {})
 
     def has_led_since(self, at_ms: int) -> bool:
         """Return whether this node was already the leader at `at_ms`."""
@@ -357,15 +363,15 @@ class StreamBuffers:
         return self._raft.now_ms - at_ms <= led_s * 1000
 
     @property
-    def is_young(self) -> bool:
+    def is_new_leader(self) -> bool:
         """Whether this leader is so new that workers may still be resending chunks."""
         return asyncio.get_running_loop().time() - self._leads_since_s < YOUNG_S
 
     def _notify(self) -> None:
         self._timer = None
         self._woken_s = asyncio.get_running_loop().time()
-        news, self._news = self._news, set()
-        for job_id in news:
+        updated_jobs, self._updated_jobs = self._updated_jobs, set()
+        for job_id in updated_jobs:
             self._wake(job_id)
 
     def _wake(self, job_id: int) -> None:
@@ -374,18 +380,18 @@ class StreamBuffers:
 
     # -- following the state ---------------------------------------------------------------------
 
-    def _keep_a_while(self, key: Key) -> None:
-        asyncio.get_running_loop().call_later(KEPT_S, self._forget_ended, key)
+    def _schedule_expiry(self, key: Key) -> None:
+        asyncio.get_running_loop().call_later(RETENTION_S, self._forget_ended, key)
 
     def _forget_ended(self, key: Key) -> None:
         if key not in self._raft.state.tables.jobs:  # Otherwise the job was retried.
             self._forget(key)
 
     def _on_effects(self, effects: Effects, index: int) -> None:
-        if self._sent or self._readers:
+        if self._streams or self._readers:
             for job_id in effects.jobs_finished.job_ids():
-                if job_id in self._sent:
-                    self._keep_a_while(job_id)
+                if job_id in self._streams:
+                    self._schedule_expiry(job_id)
                 self._wake(job_id)
 
     def _on_restored(self, state: State) -> None:
@@ -393,8 +399,8 @@ class StreamBuffers:
             self._wake(job_id)
 
     def _on_leadership(self, leads: bool) -> None:
-        self._sent.clear()
-        self._ends.clear()
+        self._streams.clear()
+        self._chunk_counts.clear()
         self._size = 0
         self._leads_since_ms = self._raft.state.now_ms
         if leads:
@@ -403,7 +409,7 @@ class StreamBuffers:
             self._wake(job_id)
 
 
-def check(item: PiecesItem) -> None:
+def validate_chunks(item: PiecesItem) -> None:
     """Raise ValueError unless each chunk is one JSON value on one line, as server-sent events
     need."""
     texts = [*item.pieces, item.step] if item.step else item.pieces
@@ -411,10 +417,10 @@ def check(item: PiecesItem) -> None:
     if b"\n" in joined or b"\r" in joined:
         raise ValueError("a piece of a job's streamed output must be JSON text without line breaks")
     try:
-        is_good = not texts or len(_decode_many(b"[%b]" % joined)) == len(texts)
+        is_valid = not texts or len(_decode_many(b"[%b]" % joined)) == len(texts)
     except msgspec.DecodeError:
-        is_good = False
-    if not is_good:
+        is_valid = False
+    if not is_valid:
         raise ValueError("each piece of a job's streamed output must be exactly one JSON value")
 
 
@@ -447,7 +453,11 @@ def interrupted_steps(
         except KeyMissing:
             return []
     ended = set(map(_canonical, ended))
-    names = {step: _canonical(step) for step, then in streamed.items() if then == restarts}
+    names = {
+        step: _canonical(step)
+        for step, restarts_then in streamed.items()
+        if restarts_then == restarts
+    }
     return [
         step
         for step, name in names.items()

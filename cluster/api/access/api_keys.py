@@ -24,7 +24,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.pagination import in_slices
+from cluster.api.pagination import collect_in_slices
 from cluster.api.workers.list_and_drain_routes import is_without_key
 from cluster.api.workers.stream import CONNECTIONS
 from cluster.machine import views
@@ -56,7 +56,7 @@ def _fields(services: Services, row: Key) -> dict[str, object]:
         "name": row.name,
         "role": row.role,
         "tenant": row.tenant or None,
-        "queues": _given_queues(row),
+        "queues": _queues_without_prefix(row),
         "payloads": row.sees_payloads,
         "created_at": time_field(row.created_ms),
         "created_by": row.made_by or None,
@@ -73,25 +73,25 @@ def new_key_answer(services: Services, key_id: str, secret: Secret) -> FurtherKe
     return FurtherKey(**_fields(services, row), key=secret.text)  # type: ignore[arg-type]
 
 
-def _given_queues(row: Key) -> tuple[str, ...]:
+def _queues_without_prefix(row: Key) -> tuple[str, ...]:
     prefix = prefix_of(row.tenant)
     return tuple(queue.removeprefix(prefix) for queue in row.queues if queue != f"{prefix}*")
 
 
-def _is_for(row: Key) -> bool:
+def _caller_manages(row: Key) -> bool:
     """Returns whether the caller manages this key. A tenant's admin manages only that tenant's
     keys."""
     return PRINCIPAL.get().tenant in ("", row.tenant)
 
 
-def _stored(services: Services, key_id: str) -> Key:
+def _require_key(services: Services, key_id: str) -> Key:
     row = views.keys(services.raft.state).find(key_id)
-    if row is None or not _is_for(row):
+    if row is None or not _caller_manages(row):
         raise refusal(Rejected.UNKNOWN_KEY)
     return row
 
 
-def require_on(services: Services) -> None:
+def require_access_control(services: Services) -> None:
     if views.access_activation(services.raft.state) is None:
         raise ProblemError(
             "conflict",
@@ -108,16 +108,16 @@ def require_on(services: Services) -> None:
 async def get_access(call: Call[None, Query]) -> AccessView:
     services = call.services
     state = access_state(call.request, services)
-    opening, row = views.access_activation(state), views.keys(state).find(PRINCIPAL.get().id)
-    has_grace = opening is not None and opening.grace_until_ms > services.clock.now_ms()
+    activation, row = views.access_activation(state), views.keys(state).find(PRINCIPAL.get().id)
+    has_grace = activation is not None and activation.grace_until_ms > services.clock.now_ms()
     return AccessView(
-        enabled=opening is not None,
-        grace_until=time_field(opening.grace_until_ms) if opening and has_grace else None,
+        enabled=activation is not None,
+        grace_until=time_field(activation.grace_until_ms) if activation and has_grace else None,
         key_id=row.id if row else None,
         name=row.name if row else None,
         role=row.role if row else None,
         tenant=row.tenant or None if row else None,
-        queues=_given_queues(row) if row else (),
+        queues=_queues_without_prefix(row) if row else (),
         payloads="read" in PRINCIPAL.get().rights and PRINCIPAL.get().sees_payloads,
         expires_at=time_field(row.expires_ms) if row else None,
         sign_on=tuple(
@@ -126,7 +126,7 @@ async def get_access(call: Call[None, Query]) -> AccessView:
     )
 
 
-def _opened_before() -> ProblemError:
+def _already_enabled_error() -> ProblemError:
     return ProblemError(
         "conflict", "access control is on already: ask an admin to create further keys"
     )
@@ -146,7 +146,7 @@ async def init_access(call: Call[InitRequest, Query]) -> NewKey:
     services, request = call.services, call.body
     state = services.raft.state
     if views.access_activation(state) is not None or services.settings.access_key_file is not None:
-        raise _opened_before()  # Write no log entry, because anybody can send this request.
+        raise _already_enabled_error()  # Write no log entry, because anybody can send this request.
     require_level(services.raft.feature_level, LEVEL_6, "keys need")
     grace_s = request.grace_seconds
     if grace_s is None:
@@ -164,8 +164,8 @@ async def init_access(call: Call[InitRequest, Query]) -> NewKey:
     except ProblemError as problem:
         if problem.code != "conflict":
             raise
-        raise _opened_before() from None
-    row = _stored(services, key_id)
+        raise _already_enabled_error() from None
+    row = _require_key(services, key_id)
     return NewKey(
         **_fields(services, row),  # type: ignore[arg-type]
         key=secret.text,
@@ -177,8 +177,8 @@ async def init_access(call: Call[InitRequest, Query]) -> NewKey:
 def _workers_without_key(services: Services) -> tuple[str, ...]:
     """Names the first connected workers that have no key, in the form `w3 mail`."""
     found = views.workers(services.raft.state, 0, WORKERS_NAMED_MAX)
-    bare = [view for view in found if is_without_key(services, view.id)]
-    return tuple(f"w{view.id} {view.spec.name}" for view in bare)
+    keyless = [view for view in found if is_without_key(services, view.id)]
+    return tuple(f"w{view.id} {view.spec.name}" for view in keyless)
 
 
 @routes.add(
@@ -190,7 +190,7 @@ def _workers_without_key(services: Services) -> tuple[str, ...]:
     problems=("conflict",),
 )
 async def close_access(call: Call[Empty, Query]) -> AccessView:
-    require_on(call.services)
+    require_access_control(call.services)
     await propose(call.services, EndGrace())
     return await get_access(call)  # type: ignore[arg-type]  # it reads no body
 
@@ -198,21 +198,22 @@ async def close_access(call: Call[Empty, Query]) -> AccessView:
 @routes.add("GET", "/v1/keys", "List the keys, without their secrets", need=ADMIN_TENANT)
 async def list_keys(call: Call[None, Query]) -> Items[KeyView]:
     services = call.services
-    seen = filter(_is_for, views.keys(services.raft.state).rows())
-    rows = sorted(seen, key=lambda row: row.created_ms)
+    visible = filter(_caller_manages, views.keys(services.raft.state).rows())
+    rows = sorted(visible, key=lambda row: row.created_ms)
     answers = (KeyView(**_fields(services, row)) for row in rows)  # type: ignore[arg-type]
-    return Items[KeyView](await in_slices(services, answers))
+    return Items[KeyView](await collect_in_slices(services, answers))
 
 
 def _tenant(request: KeyRequest) -> str:
     """Returns the tenant of the new key. Raises ProblemError."""
-    own, asked = PRINCIPAL.get().tenant, request.tenant or ""
-    if own and asked not in ("", own):
+    caller_tenant, requested = PRINCIPAL.get().tenant, request.tenant or ""
+    if caller_tenant and requested not in ("", caller_tenant):
         raise validation_error(
-            "/tenant", f"you can only create keys for your tenant {own}: leave this field out"
+            "/tenant",
+            f"you can only create keys for your tenant {caller_tenant}: leave this field out",
         )
-    require_tenant(asked, "/tenant")
-    return own or asked
+    require_tenant(requested, "/tenant")
+    return caller_tenant or requested
 
 
 @routes.add(
@@ -220,13 +221,13 @@ def _tenant(request: KeyRequest) -> str:
     "/v1/keys",
     "Create an API key",
     need=ADMIN_TENANT,
-    once=True,
+    needs_idempotency=True,
     status=201,
     problems=("conflict",),
 )
 async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
     services, request = call.services, call.body
-    require_on(services)
+    require_access_control(services)
     if request.role == "admin" and request.queues:
         raise validation_error(
             "/queues", "an admin key cannot be limited to some queues: choose another role"
@@ -256,12 +257,12 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
     "/v1/keys/{key_id}/rotate",
     "Rotate a key's secret; the previous secret stays valid during the overlap",
     need=ADMIN_TENANT,
-    once=True,
+    needs_idempotency=True,
     problems=("conflict",),
 )
 async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:
     services = call.services
-    row, now_ms = _stored(services, call.path("key_id")), services.clock.now_ms()
+    row, now_ms = _require_key(services, call.path("key_id")), services.clock.now_ms()
     key_id, until_ms = row.id, now_ms + to_ms(call.body.overlap_seconds)
     if row.old_until_ms > now_ms and until_ms > now_ms:
         until = f"{datetime.fromtimestamp(row.old_until_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
@@ -284,7 +285,7 @@ async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:
     problems=("conflict",),
 )
 async def revoke_key(call: Call[None, Query]) -> None:
-    await propose(call.services, RevokeKey(_stored(call.services, call.path("key_id")).id))
+    await propose(call.services, RevokeKey(_require_key(call.services, call.path("key_id")).id))
     # All workers are connected to this node, the leader.
     for connection in list(call.request.app[CONNECTIONS]):
         connection.check_api_key()

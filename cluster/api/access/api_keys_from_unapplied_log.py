@@ -97,11 +97,13 @@ def changes_in(
             continue
         if batch.epoch >= epoch:
             epoch = batch.epoch
-            found += (Change(index, batch.now_ms, each) for each in _access_in(batch.commands))
+            found += (
+                Change(index, batch.now_ms, each) for each in _access_commands(batch.commands)
+            )
     return found, epoch
 
 
-def _access_in(commands: list[msgspec.Raw]) -> Iterator[object]:
+def _access_commands(commands: list[msgspec.Raw]) -> Iterator[object]:
     for raw in commands:
         try:
             if _decode_tag(raw).tag not in TAGS:
@@ -174,14 +176,14 @@ class UnappliedKeys:
         self._services = services
         self._raft = services.raft
         self._applied = applied
-        self._searching = asyncio.Lock()
+        self._search_lock = asyncio.Lock()
         self._changes: list[Change] = []
         self._searched = 0, 0  # The index and the term of the last entry that was searched.
         self._epoch = 0
         self._provisional: tuple[object, State] | None = None  # With what it was built from.
-        self._asking = asyncio.Lock()
+        self._query_lock = asyncio.Lock()
         self._answers: dict[str, bool] = {}
-        self._asked: tuple[frozenset[str], float] = frozenset(), 0.0  # Whom, and when.
+        self._last_query: tuple[frozenset[str], float] = frozenset(), 0.0  # Whom, and when.
 
     def holds_nothing(self) -> bool:
         """Returns whether this node's log, state and job history are all empty."""
@@ -206,7 +208,7 @@ class UnappliedKeys:
             changes = [*changes, Change(0, applied.now_ms, api_keys.AddKey(self.recovery_key))]
         if not changes:
             return self._applied
-        source = views.keys(applied).mark, views.access_activation(applied), changes
+        source = views.keys(applied).cache_token, views.access_activation(applied), changes
         if self._provisional is None or self._provisional[0] != source:
             self._provisional = source, with_changes(applied, changes)
         return self._applied.with_state(_UntilCurrent(raft, self._provisional[1]))
@@ -215,7 +217,7 @@ class UnappliedKeys:
         """Returns the access commands after the applied index. Each entry is searched only once,
         unless the log is truncated."""
         consensus = self._raft.consensus
-        async with self._searching:
+        async with self._search_lock:
             index, term = self._searched
             if index <= consensus.applied_index or log_views.term_at(consensus, index) != term:
                 index, self._changes = consensus.applied_index, []
@@ -243,20 +245,22 @@ class UnappliedKeys:
             if answers or not log_views.may_lack_entries(consensus):
                 return
             if raft.leader_id == leader and log_views.has_leader_contact(consensus):
-                raise _not_known("it is behind, and cannot reach the leader's HTTP address")
+                raise _access_unknown_error(
+                    "it is behind, and cannot reach the leader's HTTP address"
+                )
             members = log_views.connected_peers(consensus)
         _require_all_off(await self._recent_answers(session, members))
         # The other local routes stream, or read files that a wiped node may still have.
         if self.holds_nothing() and (_is_diagnostic(endpoint) or not endpoint.local):
             return
         if consensus.members().find(raft.node_id) is None:
-            raise _not_known("it has not joined the cluster yet")
+            raise _access_unknown_error("it has not joined the cluster yet")
         if log_views.is_empty(consensus) and endpoint.path not in STATUS_PATHS:
-            raise _not_known("its log is empty and it has no leader")
+            raise _access_unknown_error("its log is empty and it has no leader")
 
     async def require_off_everywhere(self, session: aiohttp.ClientSession) -> None:
         """Raises not_ready if the log of this node, or of any member that answers now, has keys."""
-        answers = await _ask_all(session, log_views.connected_peers(self._raft.consensus))
+        answers = await _query_members(session, log_views.connected_peers(self._raft.consensus))
         _require_all_off(answers)
         if (await self.keyring()).is_on:
             raise keys_changed()
@@ -265,11 +269,11 @@ class UnappliedKeys:
         self, session: aiohttp.ClientSession, members: Mapping[str, Mapping[str, str]]
     ) -> dict[str, bool]:
         loop = asyncio.get_running_loop()
-        async with self._asking:
-            asked, asked_s = self._asked
-            if asked != members.keys() or loop.time() - asked_s > ANSWERS_KEPT_SECONDS:
-                self._answers = await _ask_all(session, members)
-                self._asked = frozenset(members), loop.time()
+        async with self._query_lock:
+            queried_members, queried_s = self._last_query
+            if queried_members != members.keys() or loop.time() - queried_s > ANSWERS_KEPT_SECONDS:
+                self._answers = await _query_members(session, members)
+                self._last_query = frozenset(members), loop.time()
             return self._answers
 
 
@@ -277,17 +281,19 @@ def _is_diagnostic(endpoint: Endpoint) -> bool:
     return endpoint.method == "GET" and endpoint.path in DIAGNOSTIC_PATHS
 
 
-async def _ask_all(
+async def _query_members(
     session: aiohttp.ClientSession, members: Mapping[str, Mapping[str, str]]
 ) -> dict[str, bool]:
     """Returns, for each member that answers in time, whether it requires keys."""
-    answers = await asyncio.gather(*(_ask(session, api_url(meta)) for meta in members.values()))
+    answers = await asyncio.gather(
+        *(_requires_keys(session, api_url(meta)) for meta in members.values())
+    )
     return {
         member: is_on for member, is_on in zip(members, answers, strict=True) if is_on is not None
     }
 
 
-async def _ask(session: aiohttp.ClientSession, url: str) -> bool | None:
+async def _requires_keys(session: aiohttp.ClientSession, url: str) -> bool | None:
     try:
         async with (
             asyncio.timeout(ASK_SECONDS),
@@ -310,7 +316,7 @@ def _require_all_off(answers: Mapping[str, bool]) -> None:
         )
 
 
-def _not_known(why: str) -> ProblemError:
+def _access_unknown_error(why: str) -> ProblemError:
     return ProblemError(
         "not_ready",
         f"this node does not know whether the cluster requires API keys, because {why}. Nothing "

@@ -20,7 +20,7 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, parse_cursor
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.access import views as access_views
@@ -85,21 +85,22 @@ async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
     """The log holds the newest 10,000 changes since access control was enabled. A tenant's key sees
     only the changes made with that tenant's keys or to that tenant's resources."""
     limit, cursor = call.query.limit, call.query.cursor
-    asked = call.query.tenant
+    requested_tenant = call.query.tenant
     if tenant := PRINCIPAL.get().tenant:
-        if asked not in ("", tenant):
+        if requested_tenant not in ("", tenant):
             raise ProblemError(
                 "forbidden",
                 f"this key belongs to the tenant {tenant} and cannot read the entries of other "
                 "tenants in the audit trail",
             )
-        own, next_cursor = await own_page(call.services, tenant, limit, cursor)
+        tenant_entries, next_cursor = await tenant_page(call.services, tenant, limit, cursor)
         return AuditAnswer(
-            [_entry_response(call.services, entry, in_chain=False) for entry in own], next_cursor
+            [_entry_response(call.services, entry, in_chain=False) for entry in tenant_entries],
+            next_cursor,
         )
-    before = place_in(cursor, b"i", int) if cursor else 0
-    if asked:
-        signers = "" if asked == NO_TENANT else asked
+    before = parse_cursor(cursor, b"i", int) if cursor else 0
+    if requested_tenant:
+        signers = "" if requested_tenant == NO_TENANT else requested_tenant
         found = await signed_page(call.services, signers, limit + 1, before)
     else:
         found = views.audit(call.services.raft.state).newest(before, limit + 1)
@@ -116,13 +117,13 @@ async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
 # reveal how active other tenants are.
 
 # The words in a target that precede a tenant's resource name (RESOURCE_PATTERN) or a tenant name
-# (TENANTS).
+# (TENANT_TARGET_WORDS).
 RESOURCE_PATTERN = "|".join(
     words for resource_type in RESOURCE_TYPES for words in resource_type.of_tenants
 )
-TENANTS = [words for resource_type in RESOURCE_TYPES for words in resource_type.tenants]
+TENANT_TARGET_WORDS = [words for resource_type in RESOURCE_TYPES for words in resource_type.tenants]
 # The fields that hold names of a tenant's resources.
-NAMES = ("queue", "queues", "subject", "notify")
+NAME_FIELDS = ("queue", "queues", "subject", "notify")
 QUEUE = b'"queue":"'
 MARK_BYTES = 16
 SCAN_BATCH = 50  # The entries scanned between chances to yield to the event loop.
@@ -139,7 +140,7 @@ class TenantEntryMatcher:
         # Nodes of earlier releases sign without the tenant.
         self._keys = {f"{key.id})" for key in keys.rows() if key.tenant == tenant}
         self._resource_pattern = re.compile(f"^({RESOURCE_PATTERN}) {re.escape(self._prefix)}")
-        self._tenant_targets = {f"{words} {tenant}" for words in TENANTS}
+        self._tenant_targets = {f"{words} {tenant}" for words in TENANT_TARGET_WORDS}
         # A quotation mark inside a JSON string is escaped, so these patterns only match fields.
         self._key = f'"tenant":"{tenant}"'.encode()
         self._queue = QUEUE + self._prefix.encode()
@@ -187,7 +188,7 @@ class TenantEntryMatcher:
         fields: Any = msgspec.json.decode(change)
         if not isinstance(fields, dict):
             return change
-        for name in fields.keys() & NAMES:
+        for name in fields.keys() & NAME_FIELDS:
             value = fields[name]
             if isinstance(value, str):
                 fields[name] = value.removeprefix(self._prefix)
@@ -219,8 +220,8 @@ async def signed_page(services: Services, tenant: str, limit: int, before: int) 
     """Returns up to `limit` entries made with a tenant's keys, with numbers below `before`. The
     tenant "" selects keys without a tenant, and `before=0` starts at the newest entry."""
     found, slices = list[Entry](), Slices(services.clock)
-    for place, entry in enumerate(newest_first(services.raft.state)):
-        if place % SCAN_BATCH == 0:
+    for position, entry in enumerate(newest_first(services.raft.state)):
+        if position % SCAN_BATCH == 0:
             await slices.step()
         if len(found) >= limit:
             break
@@ -229,31 +230,34 @@ async def signed_page(services: Services, tenant: str, limit: int, before: int) 
     return found
 
 
-async def own_page(
+async def tenant_page(
     services: Services, tenant: str, limit: int, cursor: str
 ) -> tuple[list[Entry], str | None]:
     """Returns a page of the tenant's entries, newest first, and the cursor of the next page."""
     state, slices = services.raft.state, Slices(services.clock)
-    words, opening = TenantEntryMatcher(tenant, views.keys(state)), views.access_activation(state)
-    secret = opening.node_secret if opening is not None else b""
+    matcher, activation = (
+        TenantEntryMatcher(tenant, views.keys(state)),
+        views.access_activation(state),
+    )
+    secret = activation.node_secret if activation is not None else b""
 
     def mark_of(entry: Entry) -> bytes:
         """Returns a cursor value that is the same on all nodes and hides the entry's number."""
         return blake2b(entry.digest, key=secret, digest_size=MARK_BYTES).digest()
 
-    last = place_in(cursor, b"e", bytes) if cursor else b""
+    cursor_mark = parse_cursor(cursor, b"e", bytes) if cursor else b""
     found: list[Entry] = []
-    for place, entry in enumerate(newest_first(state)):
-        if place % SCAN_BATCH == 0:
+    for position, entry in enumerate(newest_first(state)):
+        if position % SCAN_BATCH == 0:
             await slices.step()
         # Older entries belong to a deleted tenant with the same name.
         if len(found) > limit or entry.deleted_tenant == tenant:
             break
-        if not words.matches(entry):
+        if not matcher.matches(entry):
             continue
-        if not last:
+        if not cursor_mark:
             found.append(entry)
-        elif mark_of(entry) == last:
-            last = b""
-    more = cursor_of(b"e" + mark_of(found[limit - 1])) if len(found) > limit else None
-    return [words.without_prefix(entry) for entry in found[:limit]], more
+        elif mark_of(entry) == cursor_mark:
+            cursor_mark = b""
+    next_cursor = cursor_of(b"e" + mark_of(found[limit - 1])) if len(found) > limit else None
+    return [matcher.without_prefix(entry) for entry in found[:limit]], next_cursor

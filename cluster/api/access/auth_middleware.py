@@ -47,9 +47,9 @@ log = logging.getLogger("quorate.access")
 
 FREE_GUESSES = 3  # A few typing errors are not treated as guessing.
 PAUSE_FIRST_S, PAUSE_MAX_S = 0.25, 4.0
-FORGOTTEN_S = 300.0
+FAILURES_RESET_S = 300.0
 ID_DIGITS = 18
-GUESSERS_MAX = 10_000
+TRACKED_ADDRESSES_MAX = 10_000
 # The most requests with wrong keys that are delayed at one time. Further requests are refused
 # immediately.
 WAITING_MAX = 1_000
@@ -61,9 +61,9 @@ class WrongKeyThrottle:
     """Throttles requests with wrong keys, per client address. Requests with a valid key are never
     delayed, even from the same address."""
 
-    def __init__(self, what: str = "wrong keys") -> None:
+    def __init__(self, credential_type: str = "wrong keys") -> None:
         self.total = 0
-        self._credential_type = what
+        self._credential_type = credential_type
         self._waiting = 0
         # Maps an address to its number of failures and the time of the last failure.
         self._failures: OrderedDict[str, tuple[int, float]] = OrderedDict()
@@ -73,9 +73,9 @@ class WrongKeyThrottle:
         self.total += 1
         now_s = asyncio.get_running_loop().time()
         count, last_s = self._failures.pop(address, (0, now_s))
-        count = 1 if now_s - last_s > FORGOTTEN_S else count + 1
+        count = 1 if now_s - last_s > FAILURES_RESET_S else count + 1
         self._failures[address] = count, now_s
-        if len(self._failures) > GUESSERS_MAX:
+        if len(self._failures) > TRACKED_ADDRESSES_MAX:
             self._failures.popitem(last=False)
         if count == FREE_GUESSES + 1:
             log.warning(
@@ -101,33 +101,37 @@ class Guard:
         self._services = services
         self._keyring = keyring
         self.unapplied = UnappliedKeys(services, keyring)
-        self._guesses = WrongKeyThrottle()
-        self._keyless = WrongKeyThrottle("workers without a key")
+        self._wrong_key_throttle = WrongKeyThrottle()
+        self._keyless_throttle = WrongKeyThrottle("workers without a key")
         self._submissions = submissions
-        services.metrics.add_gauges(lambda: {"quorate_access_refused": self._guesses.total})
+        services.metrics.add_gauges(
+            lambda: {"quorate_access_refused": self._wrong_key_throttle.total}
+        )
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        served = getattr(request.match_info.handler, "__self__", None)
+        endpoint_handler = getattr(request.match_info.handler, "__self__", None)
         keyring = self._keyring
-        if not self._services.raft.is_leader and _is_checked_only_here(served, request):
-            keyring = request[LOCAL_KEYRING] = await self._latest_keys(request, served.endpoint)
+        if not self._services.raft.is_leader and _is_checked_only_here(endpoint_handler, request):
+            keyring = request[LOCAL_KEYRING] = await self._latest_keys(
+                request, endpoint_handler.endpoint
+            )
             if not keyring.is_on:
-                handler = _until_keys_are_on(keyring, served, handler)
-                handler = self._checked_afterwards(served.endpoint, handler)
-        if not keyring.is_on or not isinstance(served, EndpointHandler):
+                handler = _until_keys_are_on(keyring, endpoint_handler, handler)
+                handler = self._checked_afterwards(endpoint_handler.endpoint, handler)
+        if not keyring.is_on or not isinstance(endpoint_handler, EndpointHandler):
             PRINCIPAL.set(ANYBODY)  # Requests on one connection share a context.
             SIGNER.set("")
             return await handler(request)
-        need = served.endpoint.need
+        need = endpoint_handler.endpoint.need
         principal = await self._identify(request, need, keyring)
         if not need.is_open and not principal.may(need):
             await self._refuse(request, principal, need)
         PRINCIPAL.set(principal)
         if (cells := self._services.cells) is not None:
-            if (forwarded := await cells.forward(request, served, principal)) is not None:
+            if (forwarded := await cells.forward(request, endpoint_handler, principal)) is not None:
                 return cast(web.StreamResponse, forwarded)
-            handler = cells.wrap_handler(served.endpoint, handler)
+            handler = cells.wrap_handler(endpoint_handler.endpoint, handler)
         if need.submits and self._services.raft.is_leader:
             size = request.content_length
             size = len(await request.read()) if size is None else size
@@ -138,15 +142,15 @@ class Guard:
         is_work = need.rights == ("work",) or ("work" in need.rights and principal.role == "worker")
         SIGNER.set("" if is_work else principal.signature)
         if need.is_open:
-            answer = await self._open(request, handler)
-        elif not is_long_lived(served.endpoint):
-            answer = await handler(request)
+            response = await self._run_open_route(request, handler)
+        elif not is_long_lived(endpoint_handler.endpoint):
+            response = await handler(request)
         else:
             with close_when_key_ends(keyring, credential_in(request.headers), need, request):
-                answer = await handler(request)
+                response = await handler(request)
         if not principal.sees_payloads and not need.is_open:
-            return await without_payloads(answer)
-        return answer
+            return await without_payloads(response)
+        return response
 
     async def _latest_keys(self, request: web.Request, endpoint: Endpoint) -> Keyring:
         """Returns the keys for a request that this node answers without the leader. Raises
@@ -177,22 +181,22 @@ class Guard:
             return handler
 
         async def checked(request: web.Request) -> web.StreamResponse:
-            answer = await handler(request)
-            if self.unapplied.holds_nothing() or answer.prepared:
-                return answer
+            response = await handler(request)
+            if self.unapplied.holds_nothing() or response.prepared:
+                return response
             if (await self._latest_keys(request, endpoint)).is_on:
                 raise keys_changed()
-            return answer
+            return response
 
         return checked
 
     async def check_again(self, request: web.Request) -> None:
         """Checks a request's key again, after this node has caught up or become the leader while
         the request waited. Raises ProblemError unless the caller still has the same rights."""
-        served = getattr(request.match_info.handler, "__self__", None)
-        if not self._keyring.is_on or not isinstance(served, EndpointHandler):
+        endpoint_handler = getattr(request.match_info.handler, "__self__", None)
+        if not self._keyring.is_on or not isinstance(endpoint_handler, EndpointHandler):
             return
-        need = served.endpoint.need
+        need = endpoint_handler.endpoint.need
         if need.is_open:
             return
         principal = await self._identify(request, need, self._keyring)
@@ -204,42 +208,42 @@ class Guard:
     async def _refuse(self, request: web.Request, principal: Principal, need: Need) -> NoReturn:
         if principal == UNAUTHENTICATED and "work" in need.rights:
             # Workers of earlier releases retry immediately and forever.
-            await self._keyless.record_failure(request.remote or "")
+            await self._keyless_throttle.record_failure(request.remote or "")
         raise _refusal(principal, need)
 
-    async def _open(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _run_open_route(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Runs a route that needs no key. Sign-on takes its credential in the request instead of a
         header, so its failures are throttled here."""
         try:
             return await handler(request)
         except ProblemError as problem:
             if problem.code == "unauthorized":
-                await self._guesses.record_failure(request.remote or "")
+                await self._wrong_key_throttle.record_failure(request.remote or "")
             raise
 
     async def _identify(self, request: web.Request, need: Need, keyring: Keyring) -> Principal:
         credential = credential_in(request.headers)
         if not credential:
-            has_ended = need.reports and self._reports_old(request)
+            has_ended = need.reports and self._is_for_grace_period_job(request)
             return keyring.guest(or_ended=has_ended)
-        principal = keyring.find(credential, or_ended=need.finishes)
+        principal = keyring.find(credential, or_ended=need.allows_expired)
         if principal is None and need.is_open:
             if need.identifies_caller:  # The response would reveal whether a guess was right.
-                await self._guesses.record_failure(request.remote or "")
+                await self._wrong_key_throttle.record_failure(request.remote or "")
             return UNAUTHENTICATED
         if principal is None:
             await self._catch_up_with_keys()
-            principal = self._keyring.find(credential, or_ended=need.finishes)
+            principal = self._keyring.find(credential, or_ended=need.allows_expired)
         if principal is None and (cells := self._services.cells) and (problem := cells.unready()):
             raise problem  # The key may be newer than this cell's copy of the keys.
-        if principal is None and self._keyring.awaits_first:
+        if principal is None and self._keyring.awaits_first_key:
             raise ProblemError(
                 "not_ready", "this cluster has not stored its first key yet: try again shortly"
             )
         if principal is None:
-            await self._guesses.record_failure(request.remote or "")
+            await self._wrong_key_throttle.record_failure(request.remote or "")
             is_expired = self._keyring.find(credential, or_ended=True) is not None
-            raise _unknown(
+            raise _invalid_key_error(
                 is_expired=is_expired,
                 signs_on=len(access_views.sign_ons(self._services.raft.state)) > 0,
             )
@@ -260,12 +264,12 @@ class Guard:
             f"fetch the latest keys: {{error}}. Nothing was applied. {advice}",
         )
 
-    def _reports_old(self, request: web.Request) -> bool:
+    def _is_for_grace_period_job(self, request: web.Request) -> bool:
         """Returns whether the request concerns a job that was assigned before the grace period
         ended. A polling worker without a key may finish its jobs, as a connected worker may."""
         state = self._services.raft.state
-        opening = views.access_activation(state)
-        if opening is None or self._services.clock.now_ms() < opening.grace_until_ms:
+        activation = views.access_activation(state)
+        if activation is None or self._services.clock.now_ms() < activation.grace_until_ms:
             return False
         job_ids: Iterable[int] = ()
         worker, job = (request.match_info.get(name, "") for name in ("worker_id", "job_id"))
@@ -276,7 +280,7 @@ class Guard:
             job_ids = () if view is None else view.running
         found = (views.job(state, job_id) for job_id in job_ids)
         return any(
-            view.state == lifecycle.RUNNING and view.started_ms <= opening.grace_until_ms
+            view.state == lifecycle.RUNNING and view.started_ms <= activation.grace_until_ms
             for view in found
             if view is not None
         )
@@ -291,23 +295,27 @@ def access_state(request: web.Request, services: Services) -> State:
     return services.raft.state if keyring is None else keyring.state
 
 
-def _is_checked_only_here(served: object, request: web.Request) -> TypeGuard[EndpointHandler]:
+def _is_checked_only_here(
+    endpoint_handler: object, request: web.Request
+) -> TypeGuard[EndpointHandler]:
     """Returns whether only this node checks the request's API key, against a state that may be
     stale. The leader checks forwarded requests, and `check_again` checks linearizable reads. Routes
     whose response does not depend on the key give False.
     """
-    if not isinstance(served, EndpointHandler):
+    if not isinstance(endpoint_handler, EndpointHandler):
         return False
-    endpoint, need = served.endpoint, served.endpoint.need
+    endpoint, need = endpoint_handler.endpoint, endpoint_handler.endpoint.need
     if need.is_open and not need.identifies_caller and endpoint.path != "/readyz":
         return False
-    return endpoint.local or endpoint.level_of(request) == "stale"
+    return endpoint.local or endpoint.consistency_of(request) == "stale"
 
 
-def _until_keys_are_on(keyring: Keyring, served: EndpointHandler, handler: Handler) -> Handler:
+def _until_keys_are_on(
+    keyring: Keyring, endpoint_handler: EndpointHandler, handler: Handler
+) -> Handler:
     """Makes a stream or long poll end if this node learns that its caller needs a key."""
-    need = served.endpoint.need
-    if need.is_open or not is_long_lived(served.endpoint):
+    need = endpoint_handler.endpoint.need
+    if need.is_open or not is_long_lived(endpoint_handler.endpoint):
         return handler
 
     async def watched(request: web.Request) -> web.StreamResponse:
@@ -317,10 +325,10 @@ def _until_keys_are_on(keyring: Keyring, served: EndpointHandler, handler: Handl
     return watched
 
 
-def _unknown(*, is_expired: bool, signs_on: bool) -> ProblemError:
+def _invalid_key_error(*, is_expired: bool, signs_on: bool) -> ProblemError:
     why = "this key has expired" if is_expired else "this key is not valid here"
-    again = "sign on again with `quorate access login`, or " * signs_on
-    return _unauthorized(f"{why}: {again}ask an admin of the cluster for a new one")
+    sign_on_hint = "sign on again with `quorate access login`, or " * signs_on
+    return _unauthorized(f"{why}: {sign_on_hint}ask an admin of the cluster for a new one")
 
 
 def _unauthorized(detail: str) -> ProblemError:
@@ -334,8 +342,8 @@ def _refusal(principal: Principal, need: Need) -> ProblemError:
             "Authorization: Bearer"
         )
     if principal.rights.isdisjoint(need.rights):
-        whose = f"the role {principal.role}" if principal.id else "a caller without a key"
-        return _forbidden(f"{whose} may not do this. {need.text()}")
+        caller = f"the role {principal.role}" if principal.id else "a caller without a key"
+        return _forbidden(f"{caller} may not do this. {need.text()}")
     if need.payloads and not principal.sees_payloads:
         return _forbidden("this key may not see payloads, outputs and logs")
     if principal.has_tenant:
@@ -364,7 +372,7 @@ CHECK_INTERVAL_S = 0.5
 def is_long_lived(endpoint: Endpoint) -> bool:
     """Returns whether requests to this endpoint must be closed when their key ends. Writes run to
     completion. Worker streams check their key themselves, because running jobs outlive the key."""
-    return endpoint.for_client or (endpoint.method == "GET" and not endpoint.upgrade)
+    return endpoint.cancels_on_disconnect or (endpoint.method == "GET" and not endpoint.upgrade)
 
 
 @contextmanager
@@ -378,7 +386,7 @@ def close_when_key_ends(
 
     def check_key() -> None:
         nonlocal timer
-        principal = keyring.holder(credential)
+        principal = keyring.principal_for(credential)
         if principal is not None and principal.may(need):
             timer = loop.call_later(CHECK_INTERVAL_S, check_key)
         elif request.transport is not None:

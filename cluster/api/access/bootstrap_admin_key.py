@@ -20,17 +20,17 @@ from cluster.preflight import NodeStartError
 
 log = logging.getLogger("quorate.access")
 
-NAME, RECOVERY = "access_key_file", "access_recovery_key_file"
+FIRST_KEY_SETTING, RECOVERY_KEY_SETTING = "access_key_file", "access_recovery_key_file"
 POLL_S = 0.1
 # Shell commands that print a key. A recovery key needs an id that no key of the cluster has.
-RECIPES = {
-    NAME: 'echo "qrt_0_$(openssl rand -hex 32)"',
-    RECOVERY: 'echo "qrt_$(openssl rand -hex 4)_$(openssl rand -hex 32)"',
+KEYGEN_COMMANDS = {
+    FIRST_KEY_SETTING: 'echo "qrt_0_$(openssl rand -hex 32)"',
+    RECOVERY_KEY_SETTING: 'echo "qrt_$(openssl rand -hex 4)_$(openssl rand -hex 32)"',
 }
 _KEY = re.compile(rf"{KEY_PREFIX}([0-9a-z]{{1,40}})_([0-9a-f]{{64,128}})")
 
 
-def read_first_key(path: Path, name: str = NAME) -> Key:
+def read_first_key(path: Path, name: str = FIRST_KEY_SETTING) -> Key:
     """Reads an admin key from the file that the setting `name` points to. Raises NodeStartError."""
     try:
         text = path.read_text(encoding="utf-8-sig").strip()
@@ -39,11 +39,13 @@ def read_first_key(path: Path, name: str = NAME) -> Key:
         raise NodeStartError(f"{name} = '{path}' cannot be read: {why}") from None
     found = _KEY.fullmatch(text)
     if found is None:
-        raise NodeStartError(f"{name} = '{path}' holds no key: make one with {RECIPES[name]}")
+        raise NodeStartError(
+            f"{name} = '{path}' holds no key: make one with {KEYGEN_COMMANDS[name]}"
+        )
     return Key(found[1], digest_of(found[2]), "admin", name, sees_payloads=True)
 
 
-async def recover(services: Services, key: Key) -> None:
+async def add_recovery_key(services: Services, key: Key) -> None:
     """Adds the recovery key as an admin key once this node leads. This grants nothing new, because
     a person who can change a node's settings already controls the node."""
     raft = services.raft
@@ -73,11 +75,11 @@ async def recover(services: Services, key: Key) -> None:
             "key with the id %s: make a key with a new id with %s, and restart this node",
             key.name,
             key.id,
-            RECIPES[RECOVERY],
+            KEYGEN_COMMANDS[RECOVERY_KEY_SETTING],
         )
 
 
-async def ask_for_keys(services: Services, first: Key) -> None:
+async def enable_access_control(services: Services, first: Key) -> None:
     """Enables access control with the key from the file. The first leader does this, and the file
     is ignored afterwards."""
     raft = services.raft

@@ -9,14 +9,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.api.access.principals import PRINCIPAL
-from cluster.machine.jobs.created_by_tag import MARK, split_tags
+from cluster.machine.jobs.created_by_tag import CREATOR_TAG_PREFIX, split_tags
 from cluster.machine.shared_value_types import JobSpec
 
 
 def creator_tag() -> tuple[str, ...]:
     """Returns the creator tag of the current caller, or no tag if the caller is anonymous."""
     label = PRINCIPAL.get().label
-    return (MARK + label,) if label else ()
+    return (CREATOR_TAG_PREFIX + label,) if label else ()
 
 
 def with_current_creator(spec: JobSpec) -> JobSpec:
@@ -26,5 +26,8 @@ def with_current_creator(spec: JobSpec) -> JobSpec:
 
 def with_creator_of(spec: JobSpec, before: JobSpec) -> JobSpec:
     """Returns the spec with the creator of `before`, the definition that it replaces."""
-    maker = split_tags(before)[1]
-    return replace(spec, tags=split_tags(spec)[0] + (() if maker is None else (MARK + maker,)))
+    creator = split_tags(before)[1]
+    return replace(
+        spec,
+        tags=split_tags(spec)[0] + (() if creator is None else (CREATOR_TAG_PREFIX + creator,)),
+    )

@@ -10,7 +10,7 @@ from cluster.settings import is_loopback
 
 log = logging.getLogger("quorate.access")
 
-OFF = (
+ACCESS_OFF_WARNING = (
     "access control is off: anyone who can reach the API may read all jobs and start any "
     "task; require API keys with `quorate access init`"
 )
@@ -19,13 +19,13 @@ OFF = (
 def access_warnings(services: Services) -> list[str]:
     """Returns a warning if access control is off and other machines can reach this node."""
     is_on = views.access_activation(services.raft.state) is not None
-    return [] if is_on or is_loopback(services.settings.http) else [OFF]
+    return [] if is_on or is_loopback(services.settings.http) else [ACCESS_OFF_WARNING]
 
 
 async def log_notice(services: Services) -> None:
     """Logs that access control is off, once the node has joined the cluster and knows its state."""
     await services.raft.joined()
     if access_warnings(services):
-        log.warning(OFF)
+        log.warning(ACCESS_OFF_WARNING)
     elif views.access_activation(services.raft.state) is None:
-        log.info(OFF)
+        log.info(ACCESS_OFF_WARNING)

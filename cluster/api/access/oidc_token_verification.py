@@ -21,12 +21,12 @@ from cluster.machine.access.trusted_sso_issuers import Grant, SignOn
 from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 
 ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"]
-ASK_SECONDS = 10.0
+REQUEST_TIMEOUT_SECONDS = 10.0
 FRESH_SECONDS, AGAIN_SECONDS = 3_600.0, 60.0
 LEEWAY_SECONDS = 60
 ISSUERS_MAX = 100
 HEADER_BYTES_MAX = 16_384  # Some token headers carry a whole certificate chain.
-IN_FORM, IN_HEADER = "client_secret_post", "client_secret_basic"
+SECRET_IN_FORM, SECRET_IN_HEADER = "client_secret_post", "client_secret_basic"
 
 
 class IssuerMetadata(msgspec.Struct):
@@ -40,7 +40,7 @@ class IssuerMetadata(msgspec.Struct):
 
     @property
     def takes_secret_in_form(self) -> bool:
-        return IN_FORM in (self.token_endpoint_auth_methods_supported or (IN_HEADER,))
+        return SECRET_IN_FORM in (self.token_endpoint_auth_methods_supported or (SECRET_IN_HEADER,))
 
 
 class _Tokens(msgspec.Struct):
@@ -58,8 +58,8 @@ class Issuers:
 
     def __init__(self) -> None:
         self._outgoing = Outgoing()
-        self._known: dict[str, _CachedIssuer] = {}
-        self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._cache: dict[str, _CachedIssuer] = {}
+        self._discovery_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def close(self) -> None:
         await self._outgoing.close()
@@ -73,13 +73,13 @@ class Issuers:
         ProblemError."""
         jwt, errors = _library()
         registry = _registry()
-        known = await self._discover(sign_on.issuer, FRESH_SECONDS)
+        cached = await self._discover(sign_on.issuer, FRESH_SECONDS)
         try:
             try:
-                read = jwt.decode(token, known.keys, registry=registry)
+                decoded = jwt.decode(token, cached.keys, registry=registry)
             except errors.InvalidKeyIdError:  # The issuer may have rotated its keys.
-                known = await self._discover(sign_on.issuer, AGAIN_SECONDS)
-                read = jwt.decode(token, known.keys, registry=registry)
+                cached = await self._discover(sign_on.issuer, AGAIN_SECONDS)
+                decoded = jwt.decode(token, cached.keys, registry=registry)
             jwt.JWTClaimsRegistry(
                 now=now_s,
                 leeway=LEEWAY_SECONDS,
@@ -87,10 +87,10 @@ class Issuers:
                 aud={"essential": True, "value": sign_on.client_id},
                 exp={"essential": True},
                 sub={"essential": True},
-            ).validate(read.claims)
+            ).validate(decoded.claims)
         except (errors.JoseError, ValueError, TypeError) as error:
-            raise refused(f"this token is not valid for this cluster: {error}") from None
-        claims: dict[str, Any] = read.claims
+            raise unauthorized_error(f"this token is not valid for this cluster: {error}") from None
+        claims: dict[str, Any] = decoded.claims
         return claims
 
     async def redeem(self, sign_on: SignOn, secret: str, fields: Mapping[str, str]) -> str:
@@ -103,43 +103,47 @@ class Issuers:
         elif secret:  # RFC 6749, 2.3.1: both are encoded as in a form before they are joined
             pair = f"{quote_plus(sign_on.client_id)}:{quote_plus(secret)}"
             headers["Authorization"] = f"Basic {b64encode(pair.encode()).decode()}"
-        answer = await self._ask("POST", metadata.token_endpoint, urlencode(form).encode(), headers)
-        if answer.status != 200:
-            raise refused(
-                f"{sign_on.issuer} gave no token (status {answer.status}): sign on again. "
+        response = await self._request(
+            "POST", metadata.token_endpoint, urlencode(form).encode(), headers
+        )
+        if response.status != 200:
+            raise unauthorized_error(
+                f"{sign_on.issuer} gave no token (status {response.status}): sign on again. "
                 "If that fails too, check that the client id and secret match the "
                 "issuer's settings"
             )
-        tokens: _Tokens = _read(answer, _Tokens, sign_on.issuer)
+        tokens: _Tokens = _decode_response(response, _Tokens, sign_on.issuer)
         return tokens.id_token
 
-    async def _discover(self, issuer: str, fresh_s: float) -> _CachedIssuer:
+    async def _discover(self, issuer: str, max_age_s: float) -> _CachedIssuer:
         """Returns the issuer's cached metadata and keys. Fetches them if they are older than
-        `fresh_s`."""
+        `max_age_s`."""
         loop = asyncio.get_running_loop()
-        async with self._asking[issuer]:
-            known = self._known.get(issuer)
-            if known is not None and loop.time() - known.since_s < fresh_s:
-                return known
+        async with self._discovery_locks[issuer]:
+            cached = self._cache.get(issuer)
+            if cached is not None and loop.time() - cached.since_s < max_age_s:
+                return cached
             url = issuer.rstrip("/") + "/.well-known/openid-configuration"
-            metadata = _read(await self._ask("GET", url), IssuerMetadata, issuer)
+            metadata = _decode_response(await self._request("GET", url), IssuerMetadata, issuer)
             if metadata.issuer != issuer:
-                raise unavailable(
+                raise issuer_unavailable_error(
                     issuer,
                     f"the sign-on provider reports its issuer as {metadata.issuer:.200}, which "
                     "differs from the configured URL: use that URL as the issuer",
                 )
-            for place in filter(None, (metadata.jwks_uri, metadata.token_endpoint)):
-                require_private(place)
-            keys = _read(await self._ask("GET", metadata.jwks_uri), dict[str, Any], issuer)
-            known = _CachedIssuer(metadata, _key_set(issuer, keys), loop.time())
-            if len(self._known) >= ISSUERS_MAX:
-                self._known.clear()
-                self._asking.clear()
-            self._known[issuer] = known
-            return known
+            for endpoint_url in filter(None, (metadata.jwks_uri, metadata.token_endpoint)):
+                require_secure_url(endpoint_url)
+            keys = _decode_response(
+                await self._request("GET", metadata.jwks_uri), dict[str, Any], issuer
+            )
+            cached = _CachedIssuer(metadata, _key_set(issuer, keys), loop.time())
+            if len(self._cache) >= ISSUERS_MAX:
+                self._cache.clear()
+                self._discovery_locks.clear()
+            self._cache[issuer] = cached
+            return cached
 
-    async def _ask(
+    async def _request(
         self,
         method: str,
         url: str,
@@ -148,20 +152,20 @@ class Issuers:
     ) -> Answer:
         try:
             return await self._outgoing.send(
-                method, url, data=data, headers=headers, seconds=ASK_SECONDS
+                method, url, data=data, headers=headers, seconds=REQUEST_TIMEOUT_SECONDS
             )
         except (NotAllowed, NotAnswered) as error:
-            raise unavailable(urlsplit(url).netloc, str(error)) from None
+            raise issuer_unavailable_error(urlsplit(url).netloc, str(error)) from None
 
 
-def granted(sign_on: SignOn, claims: Mapping[str, Any]) -> Grant | None:
+def matching_grant(sign_on: SignOn, claims: Mapping[str, Any]) -> Grant | None:
     """Returns the first grant that matches these claims, or None."""
     for grant in sign_on.grants:
         if grant.claim == "email" and not _is_verified(claims):
             continue
-        found = claims.get(grant.claim)
-        values = found if isinstance(found, list) else [found]
-        if any(_fits(grant.value, value) for value in values):
+        claim_value = claims.get(grant.claim)
+        values = claim_value if isinstance(claim_value, list) else [claim_value]
+        if any(_claim_matches(grant.value, value) for value in values):
             return grant
     return None
 
@@ -173,16 +177,16 @@ def _is_verified(claims: Mapping[str, Any]) -> bool:
     return claim is None or str(claim).lower() == "true"
 
 
-def _fits(wanted: str, value: Any) -> bool:
+def _claim_matches(pattern: str, value: Any) -> bool:
     if isinstance(value, bool):
         value = str(value).lower()
     if value is None or isinstance(value, dict | list):
         return False
     text = str(value)
-    return text.startswith(wanted[:-1]) if wanted.endswith("*") else text == wanted
+    return text.startswith(pattern[:-1]) if pattern.endswith("*") else text == pattern
 
 
-def require_private(url: str) -> None:
+def require_secure_url(url: str) -> None:
     """Raises ProblemError unless the URL uses https or a loopback address."""
     try:
         parts = urlsplit(url)
@@ -190,10 +194,10 @@ def require_private(url: str) -> None:
         parts = urlsplit("")
     host = parts.hostname or ""
     try:
-        is_here = host == "localhost" or ip_address(host).is_loopback
+        is_loopback = host == "localhost" or ip_address(host).is_loopback
     except ValueError:
-        is_here = False
-    if not host or not (parts.scheme == "https" or (is_here and parts.scheme == "http")):
+        is_loopback = False
+    if not host or not (parts.scheme == "https" or (is_loopback and parts.scheme == "http")):
         raise ProblemError(
             "validation",
             f"{url:.200} is not an https URL, and an issuer must use https",
@@ -201,24 +205,24 @@ def require_private(url: str) -> None:
         )
 
 
-def refused(detail: str) -> ProblemError:
+def unauthorized_error(detail: str) -> ProblemError:
     return ProblemError("unauthorized", detail, headers={"WWW-Authenticate": "Bearer"})
 
 
-def unavailable(issuer: str, why: str) -> ProblemError:
+def issuer_unavailable_error(issuer: str, why: str) -> ProblemError:
     return ProblemError(
         "issuer_unavailable", f"the request to the issuer {issuer:.200} failed: {why:.500}"
     )
 
 
-def _read(answer: Answer, kind: Any, issuer: str) -> Any:
+def _decode_response(response: Answer, kind: Any, issuer: str) -> Any:
     try:
-        if answer.status == 200:
-            return msgspec.json.decode(answer.body, type=kind)
-        why = f"it answered {answer.status}"
+        if response.status == 200:
+            return msgspec.json.decode(response.body, type=kind)
+        why = f"it answered {response.status}"
     except msgspec.MsgspecError as error:
         why = f"its response is invalid: {error}"
-    raise unavailable(issuer, why)
+    raise issuer_unavailable_error(issuer, why)
 
 
 def _key_set(issuer: str, document: Mapping[str, Any]) -> Any:
@@ -234,7 +238,7 @@ def _key_set(issuer: str, document: Mapping[str, Any]) -> Any:
         except (errors.JoseError, AttributeError, KeyError, TypeError, ValueError) as error:
             why = str(error)
     if not keys:
-        raise unavailable(issuer, f"the issuer's signing keys cannot be read: {why}")
+        raise issuer_unavailable_error(issuer, f"the issuer's signing keys cannot be read: {why}")
     return KeySet(keys)
 
 

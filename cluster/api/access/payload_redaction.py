@@ -19,31 +19,31 @@ from quorate.wire.template_parameters import VALUE
 HIDDEN_FIELDS = frozenset(("payload", "payloads", "output", "outputs"))
 HIDDEN_CHANGES = HIDDEN_FIELDS | {"parameters"}  # the fields whose values a diff does not show
 # Fields of a definition that become payloads: a command line, and the items of a workflow step.
-GIVEN_FIELDS = frozenset(("command", "each"))
+USER_DATA_FIELDS = frozenset(("command", "each"))
 HIDDEN_HEADER = {"X-Quorate-Payloads": "hidden"}
-AT_ONCE_BYTES = 64 << 10  # Larger responses are redacted in a thread.
+INLINE_BYTES_MAX = 64 << 10  # Larger responses are redacted in a thread.
 
 
-async def without_payloads(answer: web.StreamResponse) -> web.StreamResponse:
+async def without_payloads(response: web.StreamResponse) -> web.StreamResponse:
     """Replaces the payloads and outputs in a JSON response with null."""
-    if not isinstance(answer, web.Response) or not isinstance(answer.body, bytes):
-        return answer
-    if answer.content_type != "application/json" or not answer.body:
-        return answer
-    if len(answer.body) > AT_ONCE_BYTES:
-        answer.body = await asyncio.to_thread(_hide, answer.body)
+    if not isinstance(response, web.Response) or not isinstance(response.body, bytes):
+        return response
+    if response.content_type != "application/json" or not response.body:
+        return response
+    if len(response.body) > INLINE_BYTES_MAX:
+        response.body = await asyncio.to_thread(_redact_body, response.body)
     else:
-        answer.body = _hide(answer.body)
-    answer.headers.update(HIDDEN_HEADER)
-    return answer
+        response.body = _redact_body(response.body)
+    response.headers.update(HIDDEN_HEADER)
+    return response
 
 
-def _hide(body: bytes) -> bytes:
+def _redact_body(body: bytes) -> bytes:
     try:
-        found = msgspec.json.decode(body)
+        document = msgspec.json.decode(body)
     except msgspec.DecodeError:
-        found = decode_any_numbers(body)
-    return msgspec.json.encode(hidden(found))
+        document = decode_any_numbers(body)
+    return msgspec.json.encode(hidden(document))
 
 
 def hidden(value: Any) -> Any:
@@ -62,7 +62,9 @@ def hidden(value: Any) -> Any:
         return {"field": field, "before": None, "after": None}  # An entry of a diff.
     fields = {}
     for name, inner in value.items():
-        is_hidden = name in HIDDEN_FIELDS or (name in GIVEN_FIELDS and _is_given(name, inner))
+        is_hidden = name in HIDDEN_FIELDS or (
+            name in USER_DATA_FIELDS and _holds_user_data(name, inner)
+        )
         fields[name] = None if is_hidden else hidden(inner)
     if "backfill_id" in value and "interval_end" in value and "steps" in value:
         fields["steps"] = value["steps"]  # These are statuses, and a step may be named `output`.
@@ -73,7 +75,7 @@ def hidden(value: Any) -> Any:
     return fields
 
 
-def _is_given(name: str, value: Any) -> bool:
+def _holds_user_data(name: str, value: Any) -> bool:
     """Returns whether a `command` or `each` field holds user data to redact: a command line or a
     workflow step's items. These names also occur with other meanings: `command` is the name of a
     task in counts, and `each` may be the id of a step.
@@ -90,7 +92,7 @@ def sees_choices() -> bool:
     return principal.sees_payloads or "submit" in principal.rights
 
 
-def hidden_parameter(parameter: dict[str, Any]) -> dict[str, Any]:
+def redacted_parameter(parameter: dict[str, Any]) -> dict[str, Any]:
     """Returns a template parameter with its suggested values replaced by null."""
     names = ("default", "example") if sees_choices() else ("default", "example", "choices")
     return {name: None if name in names else value for name, value in parameter.items()}
@@ -118,8 +120,8 @@ def visible_cause(text: str) -> str:
     failed: OSError: no photo 7` becomes `step a failed: OSError`."""
     if sees_errors():
         return text
-    what, failed, why = text.partition(" failed: ")
+    subject, failed, error_text = text.partition(" failed: ")
     if not failed:
         return text.partition(": ")[0]
-    kind, colon, _ = why.partition(": ")
-    return f"{what} failed: {kind}" if colon else f"{what} failed"
+    error_type, colon, _ = error_text.partition(": ")
+    return f"{subject} failed: {error_type}" if colon else f"{subject} failed"

@@ -27,7 +27,7 @@ KEY_HEADER = "X-Quorate-Key"  # For deployments in which a proxy uses Authorizat
 KEY_HEADERS = ("Authorization", KEY_HEADER)
 KEY_PREFIX, NODE_PREFIX = "qrt_", "qrn_"
 SECRET_BYTES = 32
-REMEMBERED_MAX = 10_000
+CACHED_PRINCIPALS_MAX = 10_000
 FOR_EVER_MS = 1 << 62
 
 
@@ -47,7 +47,9 @@ class Principal(NamedTuple):
     prefix: str = ""  # The prefix of all the tenant's names. The tenant never sees it.
     label: str = ""  # A readable name for records that outlive the key.
     signature: str = ""  # The name for the audit log, which includes the tenant.
-    counted_as: str = ""  # The identity for submission quotas. All sessions of one person share it.
+    quota_identity: str = (
+        ""  # The identity for submission quotas. All sessions of one person share it.
+    )
     cell: str = ""  # The cell that serves this caller, if the cluster has cells.
     is_pinned: bool = False  # The caller chose the cell, by ending its key with `@cell`.
     is_foreign: bool = False  # Its requests need the router, so they must not take a fast path.
@@ -55,7 +57,7 @@ class Principal(NamedTuple):
     def sees(self, queue: str) -> bool:
         return not self.queues or queue in self.queues or queue.startswith(self.beginnings)
 
-    def seen_names(self) -> tuple[Collection[str], Collection[str]]:
+    def visible_names(self) -> tuple[Collection[str], Collection[str]]:
         """Returns the queues that this caller may use, as name prefixes and exact names."""
         return (self.beginnings, self.queues) if self.queues else (("",), ())
 
@@ -78,7 +80,8 @@ class Principal(NamedTuple):
         return bool(self.tenant) and f"{self.prefix}*" in self.queues
 
 
-# ANYBODY is every caller while access control is off. STRANGER is a caller without a valid key.
+# ANYBODY is every caller while access control is off. UNAUTHENTICATED is a caller without a valid
+# key.
 ANYBODY = Principal("", "", "", ROLES["admin"])
 UNAUTHENTICATED = Principal("", "", "", frozenset())
 PRINCIPAL: ContextVar[Principal] = ContextVar("who", default=ANYBODY)
@@ -117,9 +120,9 @@ def digest_of(secret: str) -> bytes:
 def credential_in(headers: Mapping[str, str]) -> str:
     """Returns the request's API key, or "" if it has none. Other values of Authorization are
     ignored, because they may be meant for a proxy."""
-    kind, _, rest = headers.get("Authorization", "").partition(" ")
-    if kind.lower() == "bearer" and (given := rest.strip()).startswith((KEY_PREFIX, NODE_PREFIX)):
-        return given
+    scheme, _, rest = headers.get("Authorization", "").partition(" ")
+    if scheme.lower() == "bearer" and (token := rest.strip()).startswith((KEY_PREFIX, NODE_PREFIX)):
+        return token
     return headers.get(KEY_HEADER, "").strip()
 
 
@@ -147,8 +150,8 @@ class Keyring:
         self._raft = raft
         self._clock = clock
         self._cluster_secret = (cluster_secret or "").encode()
-        self._known: dict[str, Principal] = {}
-        self._mark: object = None
+        self._cache: dict[str, Principal] = {}
+        self._keys_version: object = None
 
     @classmethod
     def of(cls, services: Services) -> Self:
@@ -172,30 +175,30 @@ class Keyring:
         return self._is_closed or views.access_activation(self._raft.state) is not None
 
     @property
-    def awaits_first(self) -> bool:
+    def awaits_first_key(self) -> bool:
         """Whether keys are required although the first key is not in the log yet."""
         return self._is_closed and views.access_activation(self._raft.state) is None
 
     def find(self, credential: str, *, or_ended: bool = False) -> Principal | None:
         """Returns the key's principal, or None if the key is unknown, revoked or expired. With
         `or_ended`, an expired key is accepted too."""
-        mark = views.keys(self._raft.state).mark
-        if mark is not self._mark:
-            self._known.clear()
-            self._mark = mark
-        found = self._known.get(credential)
-        if found is None:
-            found = self._identify(credential)
-            if found is None:
+        keys_version = views.keys(self._raft.state).cache_token
+        if keys_version is not self._keys_version:
+            self._cache.clear()
+            self._keys_version = keys_version
+        principal = self._cache.get(credential)
+        if principal is None:
+            principal = self._identify(credential)
+            if principal is None:
                 return None
-            if len(self._known) >= REMEMBERED_MAX:
-                self._known.clear()
-            self._known[credential] = found
-        if found.until_ms == FOR_EVER_MS or or_ended:  # Most keys never expire.
-            return found
-        return found if self._clock.now_ms() < found.until_ms else None
+            if len(self._cache) >= CACHED_PRINCIPALS_MAX:
+                self._cache.clear()
+            self._cache[credential] = principal
+        if principal.until_ms == FOR_EVER_MS or or_ended:  # Most keys never expire.
+            return principal
+        return principal if self._clock.now_ms() < principal.until_ms else None
 
-    def holder(self, credential: str) -> Principal | None:
+    def principal_for(self, credential: str) -> Principal | None:
         """Returns the principal for a request's API key, which may be empty. Returns None if access
         control is on and the caller is not accepted.
         """
@@ -205,7 +208,7 @@ class Keyring:
 
     def submitter(self, credential: str) -> Principal | None:
         """Returns the principal if it may submit jobs on the fast path, and otherwise None."""
-        principal = self.holder(credential)
+        principal = self.principal_for(credential)
         if (
             principal is None
             or "submit" not in principal.rights
@@ -215,10 +218,10 @@ class Keyring:
             return None  # Only the ordinary server can refuse, redact or route.
         return principal
 
-    def has_ended(self, principal: Principal) -> bool:
+    def has_expired(self, principal: Principal) -> bool:
         return principal.until_ms != FOR_EVER_MS and self._clock.now_ms() >= principal.until_ms
 
-    def connected(self, credential: str) -> Principal:
+    def connection_principal(self, credential: str) -> Principal:
         """Returns the current principal of a connection opened with this key, even if it has
         expired."""
         if not credential or not self.is_on:
@@ -228,23 +231,23 @@ class Keyring:
     def guest(self, *, or_ended: bool = False) -> Principal:
         """Returns the principal of a caller without a key. During the grace period after access
         control was enabled, that caller has the worker role."""
-        opening = views.access_activation(self._raft.state)
-        if opening is None:
+        activation = views.access_activation(self._raft.state)
+        if activation is None:
             return UNAUTHENTICATED if self._is_closed else ANYBODY
-        has_begun = or_ended and opening.grace_until_ms
-        if not has_begun and self._clock.now_ms() >= opening.grace_until_ms:
+        accepts_ended_grace = or_ended and activation.grace_until_ms
+        if not accepts_ended_grace and self._clock.now_ms() >= activation.grace_until_ms:
             return UNAUTHENTICATED
         return Principal(
-            "", "without a key", "worker", ROLES["worker"], until_ms=opening.grace_until_ms
+            "", "without a key", "worker", ROLES["worker"], until_ms=activation.grace_until_ms
         )
 
     def node_token(self) -> str | None:
         """Returns the token with which nodes authenticate to each other, or None if access control
         is off."""
-        opening = views.access_activation(self._raft.state)
-        if opening is None:
+        activation = views.access_activation(self._raft.state)
+        if activation is None:
             return None
-        key = opening.node_secret + self._cluster_secret
+        key = activation.node_secret + self._cluster_secret
         return NODE_PREFIX + hmac.new(key, b"quorate nodes", "sha256").hexdigest()
 
     def _identify(self, credential: str) -> Principal | None:
@@ -259,10 +262,10 @@ class Keyring:
         if row is None or not until_ms:
             return None
         role: Role = row.role
-        beginnings = tuple(queue[:-1] for queue in row.queues if queue.endswith("*"))
+        queue_prefixes = tuple(queue[:-1] for queue in row.queues if queue.endswith("*"))
         principal = Principal(
             row.id, row.name, role, ROLES[role], row.sees_payloads, frozenset(row.queues), until_ms,
-            beginnings, row.tenant, prefix_of(row.tenant), f"{row.name} ({row.id})",
+            queue_prefixes, row.tenant, prefix_of(row.tenant), f"{row.name} ({row.id})",
             signature_of(row), f"{row.name} of {row.tenant}" if row.is_session else row.id,
         )  # fmt: skip
         state = self._raft.state
@@ -278,9 +281,9 @@ class Keyring:
 def _with_cell(state: State, principal: Principal, chosen: str) -> Principal:
     """Adds the cell that serves the caller: the chosen one, or else the one with all its queues."""
     owners = {cells.owner_of(state, queue) or cells.HOME for queue in principal.queues}
-    usual = owners.pop() if len(owners) == 1 else cells.HOME
-    cell, own = chosen or usual, cells.own_cell(state)
-    is_foreign = cell != own or (bool(principal.tenant) and usual != own)
+    default_cell = owners.pop() if len(owners) == 1 else cells.HOME
+    cell, local_cell = chosen or default_cell, cells.own_cell(state)
+    is_foreign = cell != local_cell or (bool(principal.tenant) and default_cell != local_cell)
     return principal._replace(cell=cell, is_pinned=bool(chosen), is_foreign=is_foreign)
 
 

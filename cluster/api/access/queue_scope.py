@@ -30,7 +30,7 @@ from cluster.machine.views import JobFilter
 from cluster.machine.workflows.commands import MarkStep, RerunSteps, RetryWorkflow, StepPlan
 
 ANY = "*"
-APART = "\x1f"  # A separator that cannot occur in a queue name.
+SCOPE_SEPARATOR = "\x1f"  # A separator that cannot occur in a queue name.
 
 
 def queue_problem(queue: str) -> ProblemError | None:
@@ -39,9 +39,9 @@ def queue_problem(queue: str) -> ProblemError | None:
     if principal.sees(queue):
         return None
     detail = f"this key is not for queue {queue!r:.250}, but for {_listed(principal.queues)}"
-    meant = [name for name in principal.queues if name.partition(".")[2] in (queue, ANY)]
-    if meant and not principal.tenant and "." not in queue:
-        tenant = min(meant).partition(".")[0]
+    likely_queues = [name for name in principal.queues if name.partition(".")[2] in (queue, ANY)]
+    if likely_queues and not principal.tenant and "." not in queue:
+        tenant = min(likely_queues).partition(".")[0]
         detail += (
             f". The key belongs to no tenant, so it must name queues in full. Write "
             f"{f'{tenant}.{queue}'!r:.250}, or use a key made with `--tenant {tenant}`"
@@ -56,18 +56,20 @@ def require_queue(queue: str) -> None:
         raise problem
 
 
-def require_asked(queue: str) -> None:
+def require_queue_filter(queue: str) -> None:
     """Checks the queue filter of a list like `require_queue`. An empty filter is always allowed."""
     if queue:
         require_queue(queue)
 
 
-def only_own(wanted: JobFilter) -> JobFilter:
+def restrict_to_visible(job_filter: JobFilter) -> JobFilter:
     """Narrows the filter to the caller's queues, so that the search skips other queues. Raises
     ProblemError if the filter names a forbidden queue."""
-    require_asked(wanted.queue)
-    seen = PRINCIPAL.get().visible_queues
-    return wanted if seen is None or wanted.queue else replace(wanted, queues=seen)
+    require_queue_filter(job_filter.queue)
+    visible = PRINCIPAL.get().visible_queues
+    return (
+        job_filter if visible is None or job_filter.queue else replace(job_filter, queues=visible)
+    )
 
 
 def served_queues(queues: Sequence[str]) -> tuple[str, ...]:
@@ -82,10 +84,10 @@ def served_queues(queues: Sequence[str]) -> tuple[str, ...]:
                 "queues that the worker serves",
             )
         return tuple(sorted(principal.queues))
-    named = tuple(map(with_tenant, queues))
-    for queue in named:
+    stored_names = tuple(map(with_tenant, queues))
+    for queue in stored_names:
         require_queue(queue)
-    return named
+    return stored_names
 
 
 def require_this_cell(services: Services, queues: Sequence[str]) -> None:
@@ -101,17 +103,17 @@ def sees_worker(services: Services, worker_id: int) -> bool:
     return view is not None and all(map(PRINCIPAL.get().sees, view.spec.queues))
 
 
-def hide_others(services: Services, job_ids: Sequence[int | None]) -> list[int | None]:
+def hide_invisible_ids(services: Services, job_ids: Sequence[int | None]) -> list[int | None]:
     """Replaces the ids of live jobs and dead letters that the caller may not see with None."""
     principal, state = PRINCIPAL.get(), services.raft.state
     if not principal.queues:
         return list(job_ids)
 
-    def seen(job_id: int) -> bool:
+    def is_visible(job_id: int) -> bool:
         queue = views.queue_of(state, job_id)
         return queue is None or principal.sees(queue)
 
-    return [i if i is not None and seen(i) else None for i in job_ids]
+    return [i if i is not None and is_visible(i) else None for i in job_ids]
 
 
 def scope_unique_keys(group: JobGroup) -> JobGroup:
@@ -131,14 +133,14 @@ def queue_scoped_key(queue: str, key: str) -> str:
 
 def unique_key_of(queue: str, stored: str) -> str:
     """Returns a stored unique key as the user gave it, without the queue prefix."""
-    return stored.removeprefix(_unique_key_prefix(queue)) if APART in stored else stored
+    return stored.removeprefix(_unique_key_prefix(queue)) if SCOPE_SEPARATOR in stored else stored
 
 
 def request_key_of(key: str) -> str:
     """Prefixes an idempotency key with the id of a queue-scoped API key, so that the caller cannot
     get another caller's stored response."""
     principal = PRINCIPAL.get()
-    return f"{principal.id}{APART}{key}" if principal.queues else key
+    return f"{principal.id}{SCOPE_SEPARATOR}{key}" if principal.queues else key
 
 
 def stored_workflow_key(key: str) -> str:
@@ -147,8 +149,8 @@ def stored_workflow_key(key: str) -> str:
     return with_tenant(key) if PRINCIPAL.get().prefix or not key else request_key_of(key)
 
 
-def key_as_given(known: str) -> str:
-    return without_tenant(known).rpartition(APART)[2]
+def key_as_given(stored: str) -> str:
+    return without_tenant(stored).rpartition(SCOPE_SEPARATOR)[2]
 
 
 def require_schedule(services: Services, schedule_id: str) -> None:
@@ -167,7 +169,7 @@ def require_schedule(services: Services, schedule_id: str) -> None:
 
 
 def _unique_key_prefix(queue: str) -> str:
-    return f"{queue}{APART}"
+    return f"{queue}{SCOPE_SEPARATOR}"
 
 
 def _listed(queues: frozenset[str]) -> str:

@@ -23,7 +23,7 @@ from quorate.wire.tenants import SUBMISSIONS_MAX
 MINUTE_S = 60.0
 UNLIMITED = COUNT_MAX
 SHARED_MAX = 50  # The most alerts, and the most channels, per tenant.
-ADDRESSES_MAX = 500  # The most check-ins, hooks or rules (each) per tenant.
+TRIGGER_RESOURCES_MAX = 500  # The most check-ins, hooks or rules (each) per tenant.
 
 
 def pending(services: Services, tenant: str) -> int:
@@ -35,13 +35,13 @@ def count_schedules(services: Services, tenant: str) -> int:
     return views.schedules_named(services.raft.state, prefix_of(tenant))
 
 
-def _exceeded(
-    quota: str, maximum: int, has: str, principal: Principal | None = None
+def _quota_error(
+    quota: str, maximum: int, usage_text: str, principal: Principal | None = None
 ) -> ProblemError:
     tenant = (principal or PRINCIPAL.get()).tenant or NO_TENANT
     return ProblemError(
         "quota_exceeded",
-        f"the quota {quota} of {tenant} is {maximum}, and {has}: nothing was stored",
+        f"the quota {quota} of {tenant} is {maximum}, and {usage_text}: nothing was stored",
     )
 
 
@@ -51,14 +51,14 @@ def jobs_quota(services: Services, principal: Principal, count: int) -> Quota | 
     maximum = views.tenant(services.raft.state, principal.tenant).jobs_max
 
     def room() -> int:
-        if (has := pending(services, principal.tenant)) + count > maximum:
-            raise _exceeded(
+        if (pending_count := pending(services, principal.tenant)) + count > maximum:
+            raise _quota_error(
                 "jobs",
                 maximum,
-                f"{has} jobs are pending, which leaves no room for {count} more",
+                f"{pending_count} jobs are pending, which leaves no room for {count} more",
                 principal,
             )
-        return maximum - has
+        return maximum - pending_count
 
     return Quota(f"jobs {principal.tenant}", count, room) if maximum else None
 
@@ -70,9 +70,11 @@ async def reserve_schedule_quota(services: Services) -> AsyncIterator[None]:
     maximum = views.tenant(services.raft.state, tenant).schedules_max if tenant else 0
 
     def room() -> int:
-        if (has := count_schedules(services, tenant)) >= maximum:
-            raise _exceeded("schedules", maximum, f"the tenant already has {has} schedules")
-        return maximum - has
+        if (schedule_count := count_schedules(services, tenant)) >= maximum:
+            raise _quota_error(
+                "schedules", maximum, f"the tenant already has {schedule_count} schedules"
+            )
+        return maximum - schedule_count
 
     if not maximum:
         yield
@@ -82,16 +84,18 @@ async def reserve_schedule_quota(services: Services) -> AsyncIterator[None]:
 
 
 def require_below_count_limit(
-    what: str, name: str, names: Iterable[str], most: int = SHARED_MAX
+    resource_name: str, name: str, names: Iterable[str], count_max: int = SHARED_MAX
 ) -> None:
-    """Raises ProblemError if adding `name` would give the tenant more than `most` of these
+    """Raises ProblemError if adding `name` would give the tenant more than `count_max` of these
     resources."""
     principal = PRINCIPAL.get()
-    own = (
+    tenant_names = (
         {each for each in names if each.startswith(principal.prefix)} if principal.tenant else set()
     )
-    if len(own) >= most and name not in own:
-        raise _exceeded(what, most, f"the tenant already has {len(own)} {what}")
+    if len(tenant_names) >= count_max and name not in tenant_names:
+        raise _quota_error(
+            resource_name, count_max, f"the tenant already has {len(tenant_names)} {resource_name}"
+        )
 
 
 def submissions_max(row: Tenant) -> int:
@@ -106,7 +110,7 @@ class SubmissionQuotas:
     def __init__(self) -> None:
         self._requests: defaultdict[str, int] = defaultdict(int)
         self._bytes: defaultdict[str, int] = defaultdict(int)
-        self._until_s = 0.0
+        self._window_end_s = 0.0
 
     def count(self, services: Services, principal: Principal, size: int) -> None:
         """Counts a request of `size` bytes. Raises ProblemError if it exceeds this minute's
@@ -119,34 +123,36 @@ class SubmissionQuotas:
         if not principal.id:
             return  # Callers without a key have no quota.
         now_s = asyncio.get_running_loop().time()
-        if now_s >= self._until_s:
+        if now_s >= self._window_end_s:
             self._requests.clear()
             self._bytes.clear()
-            self._until_s = now_s + MINUTE_S
+            self._window_end_s = now_s + MINUTE_S
         row = views.tenant(services.raft.state, principal.tenant or NO_TENANT)
         maximum = row.submissions_max or SUBMISSIONS_MAX
-        if self._requests[principal.counted_as] >= maximum:
-            raise self._late(
+        if self._requests[principal.quota_identity] >= maximum:
+            raise self._rate_quota_error(
                 "submissions_per_minute", maximum, principal, "this API key has reached that quota"
             )
         if row.bytes_max and (sent := self._bytes[principal.tenant]) + size > row.bytes_max:
             detail = f"{sent} bytes were sent this minute, and this request has {size}"
-            raise self._late("bytes_per_minute", row.bytes_max, principal, detail)
+            raise self._rate_quota_error("bytes_per_minute", row.bytes_max, principal, detail)
 
     def record_usage(self, principal: Principal, size: int) -> None:
         if principal.id:
-            self._requests[principal.counted_as] += 1
+            self._requests[principal.quota_identity] += 1
             self._bytes[principal.tenant] += size
 
     def refund(self, principal: Principal, size: int) -> None:
         """Reverses `record_usage` for a request that will be counted elsewhere."""
         if principal.id:
-            self._requests[principal.counted_as] -= 1
+            self._requests[principal.quota_identity] -= 1
             self._bytes[principal.tenant] -= size
 
-    def _late(self, quota: str, maximum: int, principal: Principal, has: str) -> ProblemError:
-        problem = _exceeded(quota, maximum, has, principal)
-        problem.retry_after_s = round(self._until_s - asyncio.get_running_loop().time()) or 1
+    def _rate_quota_error(
+        self, quota: str, maximum: int, principal: Principal, usage_text: str
+    ) -> ProblemError:
+        problem = _quota_error(quota, maximum, usage_text, principal)
+        problem.retry_after_s = round(self._window_end_s - asyncio.get_running_loop().time()) or 1
         return problem
 
 

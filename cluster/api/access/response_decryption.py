@@ -18,7 +18,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 
 JSON = "application/json"
-AT_ONCE_BYTES = 64 << 10  # Larger responses are decrypted in a thread.
+INLINE_BYTES_MAX = 64 << 10  # Larger responses are decrypted in a thread.
 
 
 def decrypt_payload(services: Services, payload: bytes) -> bytes:
@@ -30,7 +30,7 @@ def decrypt_payload(services: Services, payload: bytes) -> bytes:
 def plain_text(services: Services, text: str) -> str:
     """Returns the decrypted form of a text, such as an error message."""
     data_keys = services.data_keys
-    return data_keys.opened_text(text, PRINCIPAL.get().tenant) if data_keys.is_on else text
+    return data_keys.decrypt_text(text, PRINCIPAL.get().tenant) if data_keys.is_on else text
 
 
 class Decryption:
@@ -41,14 +41,14 @@ class Decryption:
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        answer = await handler(request)
-        if not self._data_keys.is_on or not isinstance(answer, web.Response):
-            return answer
-        body = answer.body
-        if isinstance(body, bytes) and MARK in body and answer.content_type == JSON:
+        response = await handler(request)
+        if not self._data_keys.is_on or not isinstance(response, web.Response):
+            return response
+        body = response.body
+        if isinstance(body, bytes) and MARK in body and response.content_type == JSON:
             tenant = PRINCIPAL.get().tenant
-            if len(body) > AT_ONCE_BYTES:
-                answer.body = await asyncio.to_thread(self._data_keys.decrypt, body, tenant)
+            if len(body) > INLINE_BYTES_MAX:
+                response.body = await asyncio.to_thread(self._data_keys.decrypt, body, tenant)
             else:
-                answer.body = self._data_keys.decrypt(body, tenant)
-        return answer
+                response.body = self._data_keys.decrypt(body, tenant)
+        return response

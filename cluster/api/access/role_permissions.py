@@ -27,13 +27,13 @@ class Need(NamedTuple):
     * `payloads`: the key must also be allowed to see payloads.
     * `by_queue`: queue-scoped keys are allowed, because the route works within a queue.
     * `by_tenant`: keys that cover a whole tenant are allowed.
-    * `finishes`: expired keys are allowed, so that an expiry does not lose a running job.
+    * `allows_expired`: expired keys are allowed, so that an expiry does not lose a running job.
     """
 
     rights: tuple[Right, ...]
     payloads: bool = False
     by_queue: bool = False
-    finishes: bool = False
+    allows_expired: bool = False
     submits: bool = False  # The request counts against the submission quota.
     by_tenant: bool = False
     # Allows a worker without a key that got the job while no key was required.
@@ -41,7 +41,7 @@ class Need(NamedTuple):
     # The route is open, and its response reveals whose key was sent.
     identifies_caller: bool = False
     # The action's name in the audit log, for actions that are not commands of the state machine.
-    noted: str = ""
+    audit_action: str = ""
     # After a success, this node cannot write to the audit log. The first entry then stands for it.
     ends_leadership: bool = False
 
@@ -62,14 +62,14 @@ OPEN = Need(("open",), by_queue=True)
 READ = Need(("read",))
 READ_QUEUE = Need(("read",), by_queue=True)
 READ_PAYLOADS = Need(("read",), payloads=True)
-CONTENTS = Need(("read",), payloads=True, by_queue=True)
+READ_QUEUE_PAYLOADS = Need(("read",), payloads=True, by_queue=True)
 SUBMIT = Need(("submit",))
 SUBMIT_QUEUE = Need(("submit",), by_queue=True)
 SUBMIT_JOBS = Need(("submit",), by_queue=True, submits=True)
 WORK = Need(("work",), by_queue=True)
-FINISH = Need(("work",), by_queue=True, finishes=True)
+FINISH = Need(("work",), by_queue=True, allows_expired=True)
 REPORT = FINISH._replace(reports=True)
-LEAVE = Need(("work", "operate"), by_queue=True, finishes=True)
+LEAVE = Need(("work", "operate"), by_queue=True, allows_expired=True)
 OPERATE = Need(("operate",))
 READ_TENANT = Need(("read",), by_tenant=True)
 OPERATE_TENANT = Need(("operate",), by_tenant=True)

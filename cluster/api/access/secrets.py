@@ -26,7 +26,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.pagination import in_slices
+from cluster.api.pagination import collect_in_slices
 from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine import views
 from cluster.machine.access import views as access_views
@@ -71,12 +71,12 @@ def _answer(services: Services, row: Secret) -> SecretView:
     name, tasks = without_tenant(row.name), tasks_of(services.raft.state, row.name)
     if tasks is not None:
         return SecretView(name, time_field(row.changed_ms), list(tasks))
-    warning = _warning(name) if _expands_text(services) else None
+    warning = _warning(name) if _expands_text_references(services) else None
     return SecretView(name, time_field(row.changed_ms), [ALL_TASKS], warning)
 
 
 def _sealed(request: web.Request, name: str, value: str) -> bytes:
-    _require_private(request)
+    _require_secure_request(request)
     if len(value) < SECRET_CHARACTERS_MIN or len(value.encode()) > SECRET_BYTES_MAX:
         raise validation_error(
             "/value", "a secret must have at least 8 characters and at most 16 KiB"
@@ -98,7 +98,7 @@ def _name(call: Call[SecretRequest, Query] | Call[None, Query]) -> str:
     return with_tenant(name)
 
 
-def _require_private(request: web.Request) -> None:
+def _require_secure_request(request: web.Request) -> None:
     """Raises ProblemError unless the request came over https or loopback."""
     if request.secure or scheme_of(request) == "https":
         return
@@ -119,7 +119,7 @@ async def list_secrets(call: Call[None, Query]) -> Items[SecretView]:
     prefix = PRINCIPAL.get().prefix
     rows = list(access_views.secrets(call.services.raft.state).rows())
     answers = (_answer(call.services, row) for row in rows if row.name.startswith(prefix))
-    return Items[SecretView](await in_slices(call.services, answers))
+    return Items[SecretView](await collect_in_slices(call.services, answers))
 
 
 @routes.add(
@@ -136,8 +136,8 @@ async def put_secret(call: Call[SecretRequest, Query]) -> SecretView:
     if tasks is not UNSET:
         level = call.services.raft.feature_level
         require_level(level, LEVEL_12, "binding a secret to tasks needs")
-        bound = None if ALL_TASKS in tasks else tuple(sorted(set(tasks)))
-        await propose(call.services, BindSecret(name, bound, box))
+        bound_tasks = None if ALL_TASKS in tasks else tuple(sorted(set(tasks)))
+        await propose(call.services, BindSecret(name, bound_tasks, box))
     else:
         await propose(call.services, SetSecret(name, box))
     row = access_views.secrets(call.services.raft.state).find(name)
@@ -189,7 +189,7 @@ async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
         )
     if not granted:
         return JobSecretsAnswer({})
-    _require_private(call.request)
+    _require_secure_request(call.request)
     if view.spec.name == "http" and markers.HEADER not in call.request.headers:
         _require_safe_url(payload, granted)
     return JobSecretsAnswer(
@@ -202,17 +202,17 @@ def granted_names(services: Services, spec: JobSpec, payload: bytes) -> set[str]
     one of them is not the name of a secret."""
     state, prefix = services.raft.state, _prefix_for(spec.queue)
     names = explicit_in(payload)
-    if not names and _expands_text(services):
+    if not names and _expands_text_references(services):
         names = named_in(payload)
         unknown = {
             name for name in names if access_views.secrets(state).find(prefix + name) is None
         }
-        if unknown and _is_shut_out(state, prefix, spec.name):
+        if unknown and _may_use_no_secret(state, prefix, spec.name):
             names -= unknown
     return {name for name in names if _may_use(state, prefix + name, spec.name)}
 
 
-def _expands_text(services: Services) -> bool:
+def _expands_text_references(services: Services) -> bool:
     settings = services.settings
     return settings.text_references and Encryption.of(settings).is_on
 
@@ -222,7 +222,7 @@ def _may_use(state: State, name: str, task: str) -> bool:
     return tasks is None or task in tasks
 
 
-def _is_shut_out(state: State, prefix: str, task: str) -> bool:
+def _may_use_no_secret(state: State, prefix: str, task: str) -> bool:
     """Returns whether the tenant has secrets but this task may use none of them. Text such as
     `secret://x` in such a task's payload is then not a misspelled reference, so an unknown name
     must not fail the job.
@@ -262,7 +262,7 @@ def secret_warnings(services: Services) -> list[str]:
     any payload can read them. A single such secret is named if the caller is an admin.
     """
     state, principal = services.raft.state, PRINCIPAL.get()
-    if not _expands_text(services):
+    if not _expands_text_references(services):
         return []
     names = [
         without_tenant(row.name)
@@ -277,9 +277,10 @@ def secret_warnings(services: Services) -> list[str]:
 
 
 def _warning(name: str, count: int = 1) -> str:
-    what = f"the secret {name}" if name else f"{count} secret{'s' if count > 1 else ''}"
+    subject = f"the secret {name}" if name else f"{count} secret{'s' if count > 1 else ''}"
     return (
-        f"Any task can read {what} if its payload contains the text secret://NAME, even if one of "
+        f"Any task can read {subject} if its payload contains the text secret://NAME, even if one "
+        "of "
         f"your users wrote that text. Run `quorate secrets bind {name or 'NAME'} --for TASK,...`, "
         "or use explicit references and set text_references = false on all nodes."
     )

@@ -19,8 +19,13 @@ from msgspec import Meta, Struct
 
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
-from cluster.api.access.api_keys import new_key_answer, require_on
-from cluster.api.access.oidc_token_verification import Issuers, granted, refused, require_private
+from cluster.api.access.api_keys import new_key_answer, require_access_control
+from cluster.api.access.oidc_token_verification import (
+    Issuers,
+    matching_grant,
+    require_secure_url,
+    unauthorized_error,
+)
 from cluster.api.access.principals import new_key_id, new_secret, prefix_of, signature_of
 from cluster.api.access.role_permissions import ADMIN, OPEN, SEES_PAYLOADS
 from cluster.api.access.secrets import secret_value
@@ -40,7 +45,7 @@ from quorate.wire.api_keys import FurtherKey, LoginRequest
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 
 COOKIE, COOKIE_SECONDS = "quorate_sign_on", 600
-PRIVATE = {"Cache-Control": "no-store", "Referrer-Policy": "no-referrer"}
+NO_LEAK_HEADERS = {"Cache-Control": "no-store", "Referrer-Policy": "no-referrer"}
 
 routes = Routes("access")
 
@@ -106,7 +111,7 @@ def _answer(row: SignOn) -> SignOnAnswer:
     )
 
 
-def _stored(services: Services, name: str) -> SignOn:
+def _require_sign_on(services: Services, name: str) -> SignOn:
     row = views.sign_ons(services.raft.state).find(name)
     if row is None:
         raise refusal(Rejected.UNKNOWN_SIGN_ON)
@@ -129,23 +134,23 @@ async def list_sign_ons(call: Call[None, Query]) -> SignOnsAnswer:
     "/v1/sign-on/{name}",
     "Add or replace an OpenID Connect issuer for single sign-on",
     need=ADMIN,
-    places={"name": SignOnName},
+    path_parameters={"name": SignOnName},
     problems=("issuer_unavailable", "feature_level"),
 )
 async def put_sign_on(call: Call[SignOnRequest, Query]) -> SignOnAnswer:
     """The cluster contacts the issuer first, so a wrong URL changes nothing."""
-    asked = call.body
-    for number, grant in enumerate(asked.grants):
+    request = call.body
+    for number, grant in enumerate(request.grants):
         require_tenant(grant.tenant or "", f"/grants/{number}/tenant")
-    require_private(asked.issuer)
+    require_secure_url(request.issuer)
     row = SignOn(
         call.path("name"),
-        asked.issuer,
-        asked.client_id,
-        asked.client_secret or "",
-        asked.scopes,
-        to_ms(asked.session_seconds),
-        tuple(Grant(g.claim, g.value, g.role, g.tenant or "") for g in asked.grants),
+        request.issuer,
+        request.client_id,
+        request.client_secret or "",
+        request.scopes,
+        to_ms(request.session_seconds),
+        tuple(Grant(g.claim, g.value, g.role, g.tenant or "") for g in request.grants),
     )
     await call.singleton(Issuers).metadata_of(row)
     await propose(call.services, SetSignOn(row))
@@ -160,7 +165,9 @@ async def put_sign_on(call: Call[SignOnRequest, Query]) -> SignOnAnswer:
     problems=("unknown_sign_on",),
 )
 async def delete_sign_on(call: Call[None, Query]) -> None:
-    await propose(call.services, SetSignOn(SignOn(_stored(call.services, call.path("name")).name)))
+    await propose(
+        call.services, SetSignOn(SignOn(_require_sign_on(call.services, call.path("name")).name))
+    )
 
 
 @routes.add(
@@ -172,20 +179,20 @@ async def delete_sign_on(call: Call[None, Query]) -> None:
     problems=("unauthorized", "forbidden", "issuer_unavailable"),
 )
 async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
-    unverified = _unchecked(call.body.token)
+    unverified = _unverified_claims(call.body.token)
     audience = unverified.get("aud")
-    meant_for = audience if isinstance(audience, list) else [audience]
-    fitting = [
+    audiences = audience if isinstance(audience, list) else [audience]
+    matching = [
         row
         for row in views.sign_ons(call.services.raft.state).rows()
-        if row.issuer == unverified.get("iss") and row.client_id in meant_for
+        if row.issuer == unverified.get("iss") and row.client_id in audiences
     ]
-    if not fitting:
-        raise refused(
+    if not matching:
+        raise unauthorized_error(
             f"this cluster knows no issuer {unverified.get('iss')!r:.200} for {audience!r:.200}: "
             "an admin can add it with `quorate access sign-on`"
         )
-    return await _admit(call, fitting[0], call.body.token, None)
+    return await _create_session_key(call, matching[0], call.body.token, None)
 
 
 @routes.add(
@@ -198,7 +205,7 @@ async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
     problems=("unknown_sign_on", "issuer_unavailable"),
 )
 async def start(call: Call[None, StartQuery]) -> web.Response:
-    request, row = call.request, _stored(call.services, call.query.sign_on)
+    request, row = call.request, _require_sign_on(call.services, call.query.sign_on)
     metadata = await call.singleton(Issuers).metadata_of(row)
     scheme = scheme_of(request)
     attempt = _Attempt(
@@ -210,7 +217,7 @@ async def start(call: Call[None, StartQuery]) -> web.Response:
         call.query.port,
     )
     digest = hashlib.sha256(attempt.verifier.encode()).digest()
-    asked = {
+    parameters = {
         "response_type": "code",
         "client_id": row.client_id,
         "redirect_uri": attempt.back,
@@ -220,9 +227,9 @@ async def start(call: Call[None, StartQuery]) -> web.Response:
         "code_challenge": urlsafe_b64encode(digest).decode().rstrip("="),
         "code_challenge_method": "S256",
     }
-    join = "&" if "?" in metadata.authorization_endpoint else "?"
-    place = f"{metadata.authorization_endpoint}{join}{urlencode(asked)}"
-    response = web.Response(status=302, headers={"Location": place, **PRIVATE})
+    separator = "&" if "?" in metadata.authorization_endpoint else "?"
+    location = f"{metadata.authorization_endpoint}{separator}{urlencode(parameters)}"
+    response = web.Response(status=302, headers={"Location": location, **NO_LEAK_HEADERS})
     response.set_cookie(
         COOKIE,
         urlsafe_b64encode(msgspec.json.encode(attempt)).decode(),
@@ -244,7 +251,7 @@ async def start(call: Call[None, StartQuery]) -> web.Response:
     problems=("bad_request", "unauthorized", "forbidden", "issuer_unavailable"),
 )
 async def come_back(call: Call[None, ReturnQuery]) -> web.Response:
-    query, attempt = call.query, _attempt(call.request)
+    query, attempt = call.query, _attempt_from_cookie(call.request)
     if query.error:
         detail = f"{query.error:.100}: {query.error_description:.300}"
         raise ProblemError("bad_request", f"the issuer refused the sign-on: {detail}")
@@ -254,28 +261,32 @@ async def come_back(call: Call[None, ReturnQuery]) -> web.Response:
             "bad_request",
             "this sign-on has expired or was not begun in this browser: sign on again",
         )
-    row = _stored(call.services, attempt.sign_on)
+    row = _require_sign_on(call.services, attempt.sign_on)
     secret = secret_value(call.services, call.request.app, row.client_secret)
     fields = {"code": query.code, "code_verifier": attempt.verifier, "redirect_uri": attempt.back}
     token = await call.singleton(Issuers).redeem(row, secret, fields)
-    made = await _admit(call, row, token, attempt.nonce)
+    new_key = await _create_session_key(call, row, token, attempt.nonce)
     # Browsers never send the fragment to a server. The dashboard removes it from the URL.
-    place = f"http://127.0.0.1:{attempt.port}/?key=" if attempt.port else "/#key="
-    response = web.Response(status=302, headers={"Location": place + made.key, **PRIVATE})
+    location = f"http://127.0.0.1:{attempt.port}/?key=" if attempt.port else "/#key="
+    response = web.Response(
+        status=302, headers={"Location": location + new_key.key, **NO_LEAK_HEADERS}
+    )
     response.del_cookie(COOKIE, path="/v1/access")
     return response
 
 
-async def _admit(call: Call[Any, Any], row: SignOn, token: str, nonce: str | None) -> FurtherKey:
+async def _create_session_key(
+    call: Call[Any, Any], row: SignOn, token: str, nonce: str | None
+) -> FurtherKey:
     """Verifies the token and creates a session key for its owner. Raises ProblemError."""
     services = call.services
-    require_on(services)
+    require_access_control(services)
     now_ms = services.clock.now_ms()
     claims = await call.singleton(Issuers).claims(row, token, now_ms // 1000)
     if nonce is not None and claims.get("nonce") != nonce:
-        raise refused("this token was issued for another sign-on attempt: sign on again")
-    name = _name(claims)
-    grant = granted(row, claims)
+        raise unauthorized_error("this token was issued for another sign-on attempt: sign on again")
+    name = _session_name(claims)
+    grant = matching_grant(row, claims)
     if grant is None:
         raise ProblemError(
             "forbidden",
@@ -300,7 +311,7 @@ async def _admit(call: Call[Any, Any], row: SignOn, token: str, nonce: str | Non
     return new_key_answer(services, key_id, secret)
 
 
-def _name(claims: dict[str, Any]) -> str:
+def _session_name(claims: dict[str, Any]) -> str:
     """Picks a readable name for the session key from the token's claims."""
     for claim in ("email", "preferred_username", "sub"):
         text = str(claims.get(claim) or "").strip()
@@ -309,7 +320,7 @@ def _name(claims: dict[str, Any]) -> str:
     return "somebody"
 
 
-def _unchecked(token: str) -> dict[str, Any]:
+def _unverified_claims(token: str) -> dict[str, Any]:
     """Returns a token's claims without verifying them. Use them only to find the issuer."""
     try:
         part = token.split(".")[1]
@@ -325,7 +336,7 @@ def _unchecked(token: str) -> dict[str, Any]:
     return unverified
 
 
-def _attempt(request: web.Request) -> _Attempt | None:
+def _attempt_from_cookie(request: web.Request) -> _Attempt | None:
     try:
         text = urlsafe_b64decode(request.cookies.get(COOKIE, ""))
         return msgspec.json.decode(text, type=_Attempt)

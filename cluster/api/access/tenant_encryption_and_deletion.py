@@ -7,7 +7,7 @@ from itertools import islice
 from secrets import token_bytes
 
 from cluster.actors.payloads.encryption_envelopes import KEY_BYTES
-from cluster.actors.payloads.tenant_key_cache import NO_TENANT, place_of, tenant_of
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT, associated_data_of, tenant_of
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
@@ -51,15 +51,15 @@ async def put_encryption(call: Call[EncryptionRequest, Query]) -> EncryptionAnsw
     row = access_views.payload_keys(services.raft.state).find(name)
     if not enabled and (row is None or not row.box):
         return EncryptionAnswer(name, enabled=False)
-    before = b"" if row is None else row.box
-    box = _wrapped(services, name, before) if enabled else before
+    old_box = b"" if row is None else row.box
+    box = _wrapped_data_key(services, name, old_box) if enabled else old_box
     if row is None or (row.box, row.is_used) != (box, enabled):
-        await propose(services, SetPayloadKey(name, box, enabled, before))
-    left = _left_plain(services) if enabled and name == NO_TENANT else []
-    return EncryptionAnswer(name, enabled, left)
+        await propose(services, SetPayloadKey(name, box, enabled, old_box))
+    unencrypted = _unencrypted_queues(services) if enabled and name == NO_TENANT else []
+    return EncryptionAnswer(name, enabled, unencrypted)
 
 
-def _left_plain(services: Services) -> list[str]:
+def _unencrypted_queues(services: Services) -> list[str]:
     state = services.raft.state
     tenants = {NO_TENANT, *(row.tenant for row in views.keys(state).rows())}
     tenants |= {row.tenant for row in access_views.payload_keys(state).rows() if row.is_used}
@@ -67,10 +67,10 @@ def _left_plain(services: Services) -> list[str]:
     return sorted(name for name in names if tenant_of(name) not in tenants)
 
 
-def _wrapped(services: Services, tenant: str, box: bytes) -> bytes:
+def _wrapped_data_key(services: Services, tenant: str, box: bytes) -> bytes:
     """Returns the tenant's data key, encrypted with the tenant's newest key from the key file.
     Creates the data key if there is none."""
-    wrapping: Encryption = services.data_keys.wrapping(tenant)
+    wrapping: Encryption = services.data_keys.wrapping_key(tenant)
     if not wrapping.is_on:
         raise ProblemError(
             "encryption_unavailable",
@@ -79,14 +79,16 @@ def _wrapped(services: Services, tenant: str, box: bytes) -> bytes:
         )
     if box and wrapping.is_newest(box):
         return box
-    place = place_of(tenant)
+    associated_data = associated_data_of(tenant)
     try:
-        return wrapping.seal(wrapping.open(box, place) if box else token_bytes(KEY_BYTES), place)
+        return wrapping.seal(
+            wrapping.open(box, associated_data) if box else token_bytes(KEY_BYTES), associated_data
+        )
     except CannotEncrypt as error:
         raise ProblemError("encryption_unavailable", str(error)) from None
 
 
-async def _workflows(services: Services, tenant: str) -> int:
+async def _count_unfinished_workflows(services: Services, tenant: str) -> int:
     """Counts the tenant's unfinished workflows. A workflow that waits for an event may have no
     job."""
     prefix, count = prefix_of(tenant), 0
@@ -98,11 +100,11 @@ async def _workflows(services: Services, tenant: str) -> int:
     return count
 
 
-def _queues(services: Services, tenant: str) -> str:
+def _busy_queues_text(services: Services, tenant: str) -> str:
     """Names the tenant's queues that have jobs. Job lists may not show these jobs once the tenant's
     key has been destroyed."""
     prefix = prefix_of(tenant)
-    return _named(
+    return _names_text(
         sorted(
             queue.name
             for queue in views.queues(services.raft.state)
@@ -112,28 +114,28 @@ def _queues(services: Services, tenant: str) -> str:
     )
 
 
-def _schedules(services: Services, tenant: str) -> str:
+def _schedules_text(services: Services, tenant: str) -> str:
     prefix = prefix_of(tenant)
     found = views.schedules(services.raft.state, prefix, NAMED_MAX)
-    return _named(view.id for view in found if view.id.startswith(prefix))
+    return _names_text(view.id for view in found if view.id.startswith(prefix))
 
 
-def _named(names: Iterable[str]) -> str:
+def _names_text(names: Iterable[str]) -> str:
     first = ", ".join(islice(names, NAMED_MAX))
     return f" ({first})" * bool(first)
 
 
-async def _forget_dead(services: Services, tenant: str) -> None:
+async def _purge_dead_letters(services: Services, tenant: str) -> None:
     """Purges the tenant's dead letters, so that a later tenant with the same name cannot read or
     replay them."""
-    own, slices = QueueSet(beginnings=(prefix_of(tenant),)), Slices(services.clock)
-    found: list[int] = []
-    for part in views.failures(services.raft.state, JobFilter(queues=own)):
-        found += [each.id for each in part]
+    tenant_queues, slices = QueueSet(beginnings=(prefix_of(tenant),)), Slices(services.clock)
+    job_ids: list[int] = []
+    for part in views.failures(services.raft.state, JobFilter(queues=tenant_queues)):
+        job_ids += [each.id for each in part]
         await slices.step()
-    signer = SIGNER.set("")  # The audit log already records the tenant's deletion.
-    await propose_in_parts(services, PurgeDead, found)
-    SIGNER.reset(signer)
+    signer_token = SIGNER.set("")  # The audit log already records the tenant's deletion.
+    await propose_in_parts(services, PurgeDead, job_ids)
+    SIGNER.reset(signer_token)
 
 
 @routes.add(
@@ -154,15 +156,19 @@ async def delete_tenant(call: Call[None, Query]) -> None:
             "conflict", f"{name} stands for everything without a tenant and cannot be deleted"
         )
     jobs = pending(services, name) + access_views.running(services.raft.state, name)
-    schedules, flows = count_schedules(services, name), await _workflows(services, name)
+    schedules, flows = (
+        count_schedules(services, name),
+        await _count_unfinished_workflows(services, name),
+    )
     if jobs or schedules or flows:
         raise ProblemError(
             "conflict",
-            f"the tenant {name} has {jobs} jobs that wait or run{_queues(services, name)}, "
-            f"{flows} workflows and {schedules} schedules{_schedules(services, name)}: delete the "
-            "schedules and cancel the jobs and workflows first",
+            f"the tenant {name} has {jobs} jobs that wait or "
+            f"run{_busy_queues_text(services, name)}, "
+            f"{flows} workflows and {schedules} schedules{_schedules_text(services, name)}: delete "
+            "the schedules and cancel the jobs and workflows first",
         )
-    await _forget_dead(services, name)
+    await _purge_dead_letters(services, name)
     # The nodes learn from the audit log whose history to erase, so this is always recorded.
     SIGNER.set(SIGNER.get() or "anonymous")
     await propose(services, DropTenant(name))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.jobs.name_validation import validation_error
-from cluster.machine.access.tenant_task_names import OF_TENANT, display_name, named
+from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR, display_name, qualified_name
 
 
 def require_tenant(name: str, pointer: str) -> None:
@@ -31,9 +31,9 @@ def with_tenant(name: str) -> str:
 
 def task_name_for_caller(name: str) -> str:
     """Converts the stored name of a task, or of another subject of a setting, for the caller."""
-    if OF_TENANT not in name:
+    if TENANT_SEPARATOR not in name:
         return without_tenant(name)
-    return display_name(name.removeprefix(named(PRINCIPAL.get().tenant, "")))
+    return display_name(name.removeprefix(qualified_name(PRINCIPAL.get().tenant, "")))
 
 
 def without_tenant(name: str) -> str:

@@ -12,7 +12,7 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.pagination import in_slices
+from cluster.api.pagination import collect_in_slices
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.role_types import TenantName
@@ -35,37 +35,40 @@ class TenantAnswer(wire.TenantView):
 
 
 def _answer(
-    services: Services, name: str, in_queues: tuple[int, int] | None = None
+    services: Services, name: str, job_counts: tuple[int, int] | None = None
 ) -> TenantAnswer:
-    """Builds a tenant's response. `in_queues` gives its pending and running jobs, if already
+    """Builds a tenant's response. `job_counts` gives its pending and running jobs, if already
     counted."""
     state = services.raft.state
-    if in_queues is None:
-        in_queues = access_views.pending(state, name), access_views.running(state, name)
+    if job_counts is None:
+        job_counts = access_views.pending(state, name), access_views.running(state, name)
     row = views.tenant(state, name)
-    most, shared = submissions_max(row), views.limit(state, Subject("tenant", name))
+    submissions_limit, tenant_limit = (
+        submissions_max(row),
+        views.limit(state, Subject("tenant", name)),
+    )
     quotas = Quotas(
         jobs=row.jobs_max or None,
-        running=shared.concurrency or None,
+        running=tenant_limit.concurrency or None,
         schedules=row.schedules_max or None,
-        submissions_per_minute=None if most == UNLIMITED else most,
+        submissions_per_minute=None if submissions_limit == UNLIMITED else submissions_limit,
         bytes_per_minute=row.bytes_max or None,
-        weight=shared.weight or None,
+        weight=tenant_limit.weight or None,
     )
     key = access_views.payload_keys(state).find(name)
     return TenantAnswer(
-        name, quotas, *in_queues, count_schedules(services, name), key is not None and key.is_used
+        name, quotas, *job_counts, count_schedules(services, name), key is not None and key.is_used
     )  # fmt: skip
 
 
 @routes.add("GET", "/v1/tenants", "List the tenants that have keys or quotas", need=OPERATE_TENANT)
 async def list_tenants(call: Call[None, Query]) -> Items[TenantAnswer]:
     services, state = call.services, call.services.raft.state
-    own = PRINCIPAL.get().tenant
-    seen = [name for name in sorted(access_views.tenants(state)) if own in ("", name)]
-    used = await Slices(services.clock).run(access_views.in_queues(state))
-    answers = (_answer(services, name, used.get(name, (0, 0))) for name in seen)
-    return Items[TenantAnswer](await in_slices(services, answers))
+    caller_tenant = PRINCIPAL.get().tenant
+    visible = [name for name in sorted(access_views.tenants(state)) if caller_tenant in ("", name)]
+    job_counts = await Slices(services.clock).run(access_views.job_counts_by_tenant(state))
+    answers = (_answer(services, name, job_counts.get(name, (0, 0))) for name in visible)
+    return Items[TenantAnswer](await collect_in_slices(services, answers))
 
 
 @routes.add(
@@ -75,11 +78,12 @@ async def list_tenants(call: Call[None, Query]) -> Items[TenantAnswer]:
     need=OPERATE_TENANT,
 )
 async def get_tenant(call: Call[None, Query]) -> TenantAnswer:
-    name, own = call.path("name"), PRINCIPAL.get().tenant
-    if own not in ("", name):
+    name, caller_tenant = call.path("name"), PRINCIPAL.get().tenant
+    if caller_tenant not in ("", name):
         raise ProblemError(
             "forbidden",
-            f"this API key belongs to the tenant {own}, and cannot see the quotas of other tenants",
+            f"this API key belongs to the tenant {caller_tenant}, and cannot see the quotas of "
+            "other tenants",
         )
     return _answer(call.services, name)
 
@@ -91,25 +95,25 @@ async def get_tenant(call: Call[None, Query]) -> TenantAnswer:
     need=ADMIN,
 )
 async def put_tenant(call: Call[Quotas, Query]) -> TenantAnswer:
-    name, asked = call.path("name"), call.body
+    name, requested = call.path("name"), call.body
     for field in ("jobs", "running", "schedules") if name == NO_TENANT else ():
-        if getattr(asked, field) is not None:
+        if getattr(requested, field) is not None:
             text = (
                 f"{name} stands for everything without a tenant and cannot have this quota: "
                 "set limits on its queues, or a quota on submissions"
             )
             raise validation_error(f"/{field}", text)
-    submissions = asked.submissions_per_minute or UNLIMITED
+    submissions = requested.submissions_per_minute or UNLIMITED
     row = Tenant(
         name,
-        asked.jobs or 0,
-        asked.schedules or 0,
+        requested.jobs or 0,
+        requested.schedules or 0,
         0 if submissions == wire.SUBMISSIONS_MAX else submissions,
-        asked.bytes_per_minute or 0,
+        requested.bytes_per_minute or 0,
     )
     await propose(call.services, SetQuotas(row))
     limit = views.limit(call.services.raft.state, Subject("tenant", name))
-    running, weight = asked.running or 0, asked.weight or 0
+    running, weight = requested.running or 0, requested.weight or 0
     if (running, weight) != (limit.concurrency, limit.weight):
         await propose(call.services, SetLimit("tenant", name, concurrency=running, weight=weight))
     return _answer(call.services, name)

@@ -25,10 +25,10 @@ from cluster.machine.durable.questions import questions
 routes = Routes("stats")
 
 EVERY_SECONDS = 0.5
-SILENT_SECONDS = 15.0  # The interval of keep-alive comments.
-WAITING_MAX = 20  # The most events buffered per reader (ten seconds).
+KEEP_ALIVE_SECONDS = 15.0  # The interval of keep-alive comments.
+BUFFERED_EVENTS_MAX = 20  # The most events buffered per reader (ten seconds).
 STREAM_SECONDS_MAX = 600.0  # After this time the browser must reconnect and authenticate again.
-BEHIND_SECONDS = 2.0  # The longest wait for this node to catch up with the reader's last event.
+CATCH_UP_SECONDS = 2.0  # The longest wait for this node to catch up with the reader's last event.
 LAST_EVENT = Header(
     "Last-Event-ID", "The id of the last event that the client received from any node"
 )
@@ -69,11 +69,11 @@ class Reader:
 
     def __init__(self) -> None:
         self.events: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self.is_late = False
+        self.is_cut_off = False
 
     def send(self, text: bytes | None) -> None:
-        if self.events.qsize() >= WAITING_MAX:
-            self.is_late = True
+        if self.events.qsize() >= BUFFERED_EVENTS_MAX:
+            self.is_cut_off = True
             while not self.events.empty():
                 self.events.get_nowait()
             self.events.put_nowait(RELOAD)
@@ -87,7 +87,7 @@ class CountsStream:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._readers: set[Reader] = set()
-        self._known: Counts = {}
+        self._last_counts: Counts = {}
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
 
@@ -95,16 +95,16 @@ class CountsStream:
     def reader(self) -> Iterator[Reader]:
         """Registers a reader. Its first event has all counts, and later events have only
         changes."""
-        reader, now = Reader(), counts_of(self._services)
+        reader, current = Reader(), counts_of(self._services)
         # Mark the counts that changed since the last poll as unknown, so that they are sent again.
         # If such a count changed back before the next poll, the new reader would otherwise miss
         # that.
-        for name in self._changes(now):
-            self._known.pop(name, None)
+        for name in self._changes(current):
+            self._last_counts.pop(name, None)
         if self._task is None and not self._is_closed:
-            self._known = now
+            self._last_counts = current
             self._task = asyncio.create_task(self._poll())
-        reader.send(event(self._services.raft.applied_index, now))
+        reader.send(event(self._services.raft.applied_index, current))
         if self._is_closed:
             reader.send(None)
         self._readers.add(reader)
@@ -120,25 +120,29 @@ class CountsStream:
         silent_s = 0.0
         while True:
             await asyncio.sleep(EVERY_SECONDS)
-            now = counts_of(self._services)
-            changed = self._changes(now)
-            self._known = now
+            current = counts_of(self._services)
+            changed = self._changes(current)
+            self._last_counts = current
             silent_s = 0.0 if changed else silent_s + EVERY_SECONDS
             if changed:
                 self._publish(event(self._services.raft.applied_index, changed))
-            elif silent_s >= SILENT_SECONDS:
+            elif silent_s >= KEEP_ALIVE_SECONDS:
                 silent_s = 0.0
                 self._publish(b": nothing has changed\n\n")
 
-    def _changes(self, now: Counts) -> Counts:
-        known = self._known
-        return {name: now[name] for name in now if name not in known or now[name] != known[name]}
+    def _changes(self, current: Counts) -> Counts:
+        known = self._last_counts
+        return {
+            name: current[name]
+            for name in current
+            if name not in known or current[name] != known[name]
+        }
 
     def _publish(self, text: bytes | None) -> None:
         """Sends an event to all readers, and drops the readers that have been told to reload."""
         for reader in [*self._readers]:
             reader.send(text)
-            if reader.is_late:
+            if reader.is_cut_off:
                 self._readers.discard(reader)
 
     async def close(self, app: web.Application) -> None:
@@ -160,7 +164,7 @@ def prepare(app: web.Application, services: Services) -> None:
     "/v1/stats/stream",
     "Follow the counts of the cluster as server-sent events",
     need=READ,
-    gives="text/event-stream",
+    response_media_type="text/event-stream",
     headers=(LAST_EVENT,),
     local=True,
 )
@@ -185,10 +189,10 @@ async def stream_counts(call: Call[None, Query]) -> web.StreamResponse:
 async def _catch_up(call: Call[None, Query]) -> None:
     """Waits until this node has applied the reader's last event. The wait is limited, because a
     restored cluster may have fewer log entries than the reader has seen."""
-    seen, raft = call.request.headers.get("Last-Event-ID", ""), call.services.raft
-    if not (seen.isascii() and seen.isdigit() and len(seen) < 19):
+    last_event_id, raft = call.request.headers.get("Last-Event-ID", ""), call.services.raft
+    if not (last_event_id.isascii() and last_event_id.isdigit() and len(last_event_id) < 19):
         return
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(BEHIND_SECONDS):
-            while raft.applied_index < int(seen):  # noqa: ASYNC110  (rare, and nobody signals it)
+        async with asyncio.timeout(CATCH_UP_SECONDS):
+            while raft.applied_index < int(last_event_id):  # noqa: ASYNC110  (rare, and nobody signals it)
                 await asyncio.sleep(0.02)

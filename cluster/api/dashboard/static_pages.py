@@ -18,19 +18,21 @@ from cluster.api.http.static_files import file_response
 routes = Routes("dashboard")
 
 STATIC = Path(__file__).parent / "static"
-PAGE, ANSWER = STATIC / "index.html", STATIC / "answer.html"
-POLICY = (
+INDEX_PAGE, ANSWER_PAGE = STATIC / "index.html", STATIC / "answer.html"
+CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     "require-trusted-types-for 'script'; trusted-types 'none'"
 )
-SECURITY = {
-    "Content-Security-Policy": POLICY,
+SECURITY_HEADERS = {
+    "Content-Security-Policy": CONTENT_SECURITY_POLICY,
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
 }
-PARTS = frozenset(file.name for file in STATIC.iterdir() if file.suffix in (".js", ".css", ".svg"))
+ASSET_NAMES = frozenset(
+    file.name for file in STATIC.iterdir() if file.suffix in (".js", ".css", ".svg")
+)
 
 
 @routes.add(
@@ -38,7 +40,7 @@ PARTS = frozenset(file.name for file in STATIC.iterdir() if file.suffix in (".js
     "/",
     "Serve the dashboard to browsers; other clients get 404",
     need=OPEN,
-    gives="text/html",
+    response_media_type="text/html",
     local=True,
     problems=("not_found",),
 )
@@ -49,16 +51,16 @@ async def get_page(call: Call[None, Query]) -> web.Response:
             "this path serves the dashboard, but the request does not accept HTML: open it in a "
             "browser or send `Accept: text/html`; for the API, see /docs",
         )
-    return file_response(call.request, PAGE, SECURITY)
+    return file_response(call.request, INDEX_PAGE, SECURITY_HEADERS)
 
 
 @routes.add(
     "GET", "/answer/{link}", "Serve the page on which a person answers a job's question", need=OPEN,
-    gives="text/html", local=True,
+    response_media_type="text/html", local=True,
 )  # fmt: skip
 async def get_answer_page(call: Call[None, Query]) -> web.Response:
     """The page loads the question itself. Opening the page changes nothing."""
-    return file_response(call.request, ANSWER, SECURITY)
+    return file_response(call.request, ANSWER_PAGE, SECURITY_HEADERS)
 
 
 @routes.add(
@@ -66,12 +68,12 @@ async def get_answer_page(call: Call[None, Query]) -> web.Response:
     "/dashboard/{file}",
     "Serve a script, style sheet or icon of the dashboard",
     need=OPEN,
-    gives="text/*",
+    response_media_type="text/*",
     local=True,
     problems=("not_found",),
 )
 async def get_part(call: Call[None, Query]) -> web.Response:
     name = call.path("file")
-    if name not in PARTS:
+    if name not in ASSET_NAMES:
         raise ProblemError("not_found", "the dashboard has no file with this name")
-    return file_response(call.request, STATIC / name, SECURITY)
+    return file_response(call.request, STATIC / name, SECURITY_HEADERS)

@@ -21,9 +21,9 @@ from quorate.wire.base import Time
 
 routes = Routes("stats")
 
-ASK_SECONDS = 2.0
+FETCH_TIMEOUT_SECONDS = 2.0
 # Limits how often peers are asked, because they may have no older data either.
-ASK_EVERY_MS = 60_000
+FETCH_INTERVAL_MS = 60_000
 
 
 class SeriesAnswer(Struct):
@@ -103,31 +103,36 @@ async def get_queue_series(call: Call[None, ClusterQuery]) -> QueueSeriesAnswer:
 async def _fetch_from_peers(call: Call[None, SeriesQuery]) -> bool:
     """Fetches older data from the peers, which a node lacks after it has joined or installed a
     snapshot. Returns whether any data was added."""
-    services, span, asked = call.services, call.query.span, call.singleton(_FetchThrottle)
-    async with asked.lock:
+    services, span, throttle = call.services, call.query.span, call.singleton(_FetchThrottle)
+    async with throttle.lock:
         now_ms = services.clock.monotonic_ms()
-        if now_ms < asked.next_ms[span]:
+        if now_ms < throttle.next_ms[span]:
             return False
-        asked.next_ms[span] = now_ms + ASK_EVERY_MS
+        throttle.next_ms[span] = now_ms + FETCH_INTERVAL_MS
         ring = services.series.coarse if span == "days" else services.series.fine
-        session, before = call.request.app[SESSION], ring.known_from
-        sent = call.request.headers
-        shown = {name: sent[name] for name in KEY_HEADERS if name in sent}
+        session, known_from_before = call.request.app[SESSION], ring.first_step
+        request_headers = call.request.headers
+        key_headers = {
+            name: request_headers[name] for name in KEY_HEADERS if name in request_headers
+        }
         for url in _peer_urls(services):
-            if (remote := await _ask(session, url, span, shown)) is not None:
-                _put(ring, remote)
-        return ring.known_from != before
+            if (remote := await _fetch_series(session, url, span, key_headers)) is not None:
+                _merge_older(ring, remote)
+        return ring.first_step != known_from_before
 
 
 def _peer_urls(services: Services) -> list[str]:
-    own, addresses = services.raft.node_id, services.raft.addresses()
-    return [url for member, url in addresses if url is not None and member != own]
+    own_id, addresses = services.raft.node_id, services.raft.addresses()
+    return [url for member, url in addresses if url is not None and member != own_id]
 
 
-async def _ask(
+async def _fetch_series(
     session: aiohttp.ClientSession, url: str, span: str, headers: dict[str, str]
 ) -> SeriesAnswer | None:
-    params, timeout = {"span": span, "own": "true"}, aiohttp.ClientTimeout(total=ASK_SECONDS)
+    params, timeout = (
+        {"span": span, "own": "true"},
+        aiohttp.ClientTimeout(total=FETCH_TIMEOUT_SECONDS),
+    )
     try:
         async with session.get(
             f"{url}/v1/stats/series", params=params, headers=headers, timeout=timeout
@@ -137,11 +142,11 @@ async def _ask(
         return None  # The peer is down, or its release lacks this route.
 
 
-def _put(ring: Ring, remote: SeriesAnswer) -> None:
+def _merge_older(ring: Ring, remote: SeriesAnswer) -> None:
     if remote.at is None or remote.step_seconds * 1000 != ring.step_ms:
         return
     at_ms = round(remote.at.timestamp() * 1000)
     columns = [getattr(remote, name) for name in Point._fields]
     rows = zip(*columns, strict=True)
     points = [None if None in row else Point(*row) for row in rows]
-    ring.put_before(at_ms // ring.step_ms, points)
+    ring.backfill(at_ms // ring.step_ms, points)

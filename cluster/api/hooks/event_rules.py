@@ -14,7 +14,7 @@ from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import follow_up_queues, queue_scoped_key, require_queue
-from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -28,8 +28,8 @@ from cluster.api.hooks.triggered_jobs import (
     read_stored,
     report_missing_key,
     request_of,
-    start,
     stored_form,
+    submit_triggered,
     submitting_principal,
 )
 from cluster.api.hooks.webhook_body_parsing import lenient_json
@@ -49,7 +49,7 @@ from cluster.machine.access import views as access_views
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule, rules
 from cluster.machine.published_event_table import Event
-from cluster.machine.workflows.output_conditions import Condition, unmet
+from cluster.machine.workflows.output_conditions import Condition, unmet_conditions
 from quorate.wire.base import Page
 from quorate.wire.event_rules import RuleRequest, RuleView
 from quorate.wire.parsing.job_fields import Label
@@ -57,14 +57,14 @@ from quorate.wire.workflows import Condition as ConditionView
 
 # The prefix of idempotency keys for retained events. Users' keys are printable, so they cannot
 # collide.
-KEY = "\x1drule"
-KNOWN_LONGER_MS = 60_000  # How much longer than its event an idempotency key is kept.
-PAST_MAX = 1_000  # The most retained events that a new rule starts jobs for.
+IDEMPOTENCY_PREFIX = "\x1drule"
+KEY_TTL_EXTRA_MS = 60_000  # How much longer than its event an idempotency key is kept.
+RETAINED_EVENTS_MAX = 1_000  # The most retained events that a new rule starts jobs for.
 
 _packed = msgspec.msgpack.encode
 
 routes = Routes("events")
-ONE: dict[str, Any] = {"path": "/v1/rules/{name}", "places": {"name": Label}}
+ITEM_ROUTE: dict[str, Any] = {"path": "/v1/rules/{name}", "path_parameters": {"name": Label}}
 
 
 def _answer(services: Services, row: Rule) -> RuleView:
@@ -91,38 +91,38 @@ async def list_rules(call: Call[None, NamesQuery]) -> Page[RuleView]:
     return await page_of_rows(call, rules(services.raft.state), partial(_answer, services))
 
 
-@routes.add("GET", summary="Show a rule", need=READ_TENANT, **ONE)
+@routes.add("GET", summary="Show a rule", need=READ_TENANT, **ITEM_ROUTE)
 async def get_rule(call: Call[None, ReadQuery]) -> RuleView:
     return _answer(call.services, named_row(call, rules(call.services.raft.state)))
 
 
-@routes.add("PUT", summary="Create or replace a rule", need=DEFINE_QUEUE, **ONE)
+@routes.add("PUT", summary="Create or replace a rule", need=DEFINE_QUEUE, **ITEM_ROUTE)
 async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
     """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
     only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
-    wanted, name, services = call.body, with_tenant(call.path("name")), call.services
+    request, name, services = call.body, with_tenant(call.path("name")), call.services
     table, principal = rules(services.raft.state), PRINCIPAL.get()
     old = table.find(name)
     if queues := confining_queues(services):
-        wanted.job = with_defaults(services, wanted.job, only=("queue",))
+        request.job = with_defaults(services, request.job, only=("queue",))
     # `definition_of` checks the queues of follow-up jobs.
-    require_queue(with_tenant(wanted.job.queue or "default"))
+    require_queue(with_tenant(request.job.queue or "default"))
     if not principal.may(OPERATE_TENANT):
         _require_own_rule(services, name, old)
-    require_below_count_limit("rules", name, table.by_name, ADDRESSES_MAX)
-    definition = definition_of(services, wanted.job, f"rule:{without_tenant(name)}")
+    require_below_count_limit("rules", name, table.by_name, TRIGGER_RESOURCES_MAX)
+    definition = definition_of(services, request.job, f"rule:{without_tenant(name)}")
     # The jobs of a tenant's rule always have their unique keys per queue.
     is_confined = bool(principal.queues) and not principal.tenant
-    options = Options(keys_per_queue=is_confined and wanted.job.key is not None, queues=queues)
+    options = Options(keys_per_queue=is_confined and request.job.key is not None, queues=queues)
     job = stored_form(services, definition, options, "with a key for some queues, `key` needs")
-    when = tuple(Condition(each.pointer, each.op, each.value) for each in wanted.when)
-    row = Rule(name, with_tenant(check_label(wanted.event, "/event")), job, when, principal.tenant)
+    when = tuple(Condition(each.pointer, each.op, each.value) for each in request.when)
+    row = Rule(name, with_tenant(check_label(request.event, "/event")), job, when, principal.tenant)
     if old is None or not _is_stored(services, old, row):
         if old is not None and (old.event, decrypted(services, old).when) == (row.event, row.when):
             row = replace(row, since_ms=old.began_ms)
         await propose(services, PutRule(row))
-    if wanted.past:
-        await _start_past(services, name)
+    if request.past:
+        await _start_for_retained_events(services, name)
     return _answer(services, named_row(call, table))
 
 
@@ -162,7 +162,7 @@ def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
         )
 
 
-@routes.add("DELETE", summary="Delete a rule", need=OPERATE_TENANT, **ONE)
+@routes.add("DELETE", summary="Delete a rule", need=OPERATE_TENANT, **ITEM_ROUTE)
 async def delete_rule(call: Call[None, Query]) -> None:
     await propose(call.services, DeleteRule(with_tenant(call.path("name"))))
 
@@ -174,7 +174,7 @@ def rules_for(services: Services, event: str) -> list[Rule]:
     """Returns the rules of the caller's tenant that match this event name."""
     tenant = PRINCIPAL.get().tenant
     table = rules(services.raft.state)
-    return [row for row in table.rows() if row.tenant == tenant and _is_about(row, event)]
+    return [row for row in table.rows() if row.tenant == tenant and _matches_event(row, event)]
 
 
 def matching(services: Services, candidates: Iterable[Rule], payload: bytes) -> list[Rule]:
@@ -185,21 +185,21 @@ def matching(services: Services, candidates: Iterable[Rule], payload: bytes) -> 
         return rows
     # One unreadable number, such as 1e999, must not make all conditions fail.
     readable = encode_json(lenient_json(payload))
-    return [row for row in rows if not unmet([*decrypted(services, row).when], readable)]
+    return [row for row in rows if not unmet_conditions([*decrypted(services, row).when], readable)]
 
 
 async def start_jobs(
-    services: Services, fitting: Iterable[Rule], event: str, payload: bytes, key: RequestKey
+    services: Services, matched_rules: Iterable[Rule], event: str, payload: bytes, key: RequestKey
 ) -> list[str]:
     """Starts the jobs of the matching rules in one submission, and returns their ids. `key` is the
     idempotency key of the event's request, so a retry starts nothing more. If this raises
     ProblemError, no job was started."""
-    fitting = [decrypted(services, row) for row in matching(services, fitting, payload)]
-    if not fitting:
+    matched_rules = [decrypted(services, row) for row in matching(services, matched_rules, payload)]
+    if not matched_rules:
         return []
     principal, body, groups, keys = PRINCIPAL.get(), msgspec.Raw(payload), [], []
     try:
-        for row in fitting:
+        for row in matched_rules:
             PRINCIPAL.set(submitting_principal("rule", row.name, row.tenant))
             definition, options = read_stored(row)
             request = request_of(
@@ -221,16 +221,18 @@ async def start_jobs(
                     "rule's queues.",
                 )
             keys.append(extras_of(request))
-        return [*map(str, ids_of(await start(services, groups, key, keys)))]
+        return [*map(str, ids_of(await submit_triggered(services, groups, key, keys)))]
     finally:
         PRINCIPAL.set(principal)
 
 
-async def start_late(services: Services, known: Iterable[Rule], event: Event) -> list[str]:
-    """Starts the jobs of rules that were stored while the event was being committed. `known` holds
-    the rules from before. A new rule that asks for past events may have searched for them before
-    this event was stored."""
-    names, job_ids = {row.name for row in known}, list[str]()
+async def start_for_new_rules(
+    services: Services, earlier_rules: Iterable[Rule], event: Event
+) -> list[str]:
+    """Starts the jobs of rules that were stored while the event was being committed.
+    `earlier_rules` holds the rules from before. A new rule that asks for past events may have
+    searched for them before this event was stored."""
+    names, job_ids = {row.name for row in earlier_rules}, list[str]()
     for row in rules_for(services, event.name):
         if row.name not in names and row.began_ms <= event.sent_ms:
             try:
@@ -243,31 +245,31 @@ async def start_late(services: Services, known: Iterable[Rule], event: Event) ->
     return job_ids
 
 
-async def _start_past(services: Services, name: str) -> None:
+async def _start_for_retained_events(services: Services, name: str) -> None:
     """Starts the rule's jobs for retained events that were sent before the rule existed."""
     row = rules(services.raft.state).find(name)
     if row is None:
         return
     tenants = () if row.tenant else access_views.tenants(services.raft.state)
-    kept = [
+    retained = [
         each
         for each in services.raft.state.tables.events.rows()
         if each.sent_ms <= row.began_ms
-        and _is_about(row, each.name)
+        and _matches_event(row, each.name)
         and tenant_of(each.name) not in tenants
     ]
-    for event in kept[-PAST_MAX:]:
+    for event in retained[-RETAINED_EVENTS_MAX:]:
         await _start_for_retained_event(services, row, event)
 
 
 async def _start_for_retained_event(services: Services, row: Rule, event: Event) -> list[str]:
     """Starts the rule's job for a retained event, at most once while the event is retained."""
-    ttl_ms = max(event.expires_ms - services.raft.state.now_ms, 0) + KNOWN_LONGER_MS
-    key = RequestKey(f"{KEY} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms)
+    ttl_ms = max(event.expires_ms - services.raft.state.now_ms, 0) + KEY_TTL_EXTRA_MS
+    key = RequestKey(f"{IDEMPOTENCY_PREFIX} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms)
     return await start_jobs(
         services, [row], event.name, decrypt_payload(services, event.payload), key
     )
 
 
-def _is_about(row: Rule, event: str) -> bool:
+def _matches_event(row: Rule, event: str) -> bool:
     return event.startswith(row.event[:-1]) if row.event.endswith("*") else event == row.event

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from cluster.actors.alerts.notification_formats import library_key
 from cluster.api.hooks.webhook_body_parsing import data_of, repaired_text
 
-OLD_SECONDS = 300  # The tolerated age of a signature. Senders sign each retry again.
+SIGNATURE_AGE_SECONDS_MAX = 300  # The tolerated age of a signature. Senders sign each retry again.
 Headers = Mapping[str, str]  # Header names are case-insensitive.
 SSL_CHECK_BYTES_MAX = 1_000
 
@@ -48,7 +48,7 @@ class Delivery(NamedTuple):
     """The identity of a verified webhook request, and how to respond to it.
 
     `id` is the same each time the sender repeats the delivery. If it is empty, every delivery is
-    new. `answers_only`: the sender only tests the address, and no job starts. `empty_reply`: the
+    new. `is_test`: the sender only tests the address, and no job starts. `empty_reply`: the
     sender would show a response body to a person, or treat it as an error. `legacy_id`: the id that
     clusters use below feature level 12, if it differs from `id`.
     """
@@ -56,7 +56,7 @@ class Delivery(NamedTuple):
     id: str
     event: str = ""
     challenge: str | None = None
-    answers_only: bool = False
+    is_test: bool = False
     empty_reply: bool = False
     legacy_id: str = ""
 
@@ -96,7 +96,7 @@ class Received:
                 yield hmac.digest(key, prefix.encode() + body, hashlib.sha256)
 
 
-def read(sender: str, secrets: Iterable[str], received: Received) -> Delivery:
+def verify_delivery(sender: str, secrets: Iterable[str], received: Received) -> Delivery:
     """Verifies and identifies a delivery. Raises Refused unless one of the secrets signed it."""
     return SENDERS[sender]([*secrets], received)
 
@@ -127,45 +127,51 @@ def _id_and_body(sender: str, received: Received, *headers: str) -> str:
 
 def _standard(secrets: list[str], received: Received) -> Delivery:
     prefix = "webhook" if "webhook-id" in received.headers else "svix"
-    message_id, sent, signatures = (
-        _header(received, f"{prefix}-{name}") for name in ("id", "timestamp", "signature")
+    message_id, timestamp, signatures = (
+        _require_header(received, f"{prefix}-{name}") for name in ("id", "timestamp", "signature")
     )
     keys = [key for secret in secrets for key in {library_key(secret), secret.encode()} if key]
-    digests = received.digests(keys, f"{message_id}.{sent}.")
-    _require((f"v1,{base64.b64encode(each).decode()}" for each in digests), signatures.split())
-    _require_recent(sent, received.now_s)
+    digests = received.digests(keys, f"{message_id}.{timestamp}.")
+    _require_match(
+        (f"v1,{base64.b64encode(each).decode()}" for each in digests), signatures.split()
+    )
+    _require_recent(timestamp, received.now_s)
     return Delivery(message_id, received.field("type"))
 
 
 def _stripe(secrets: list[str], received: Received) -> Delivery:
-    parts = [part.partition("=") for part in _header(received, "Stripe-Signature").split(",")]
-    sent = next((value for name, _, value in parts if name.strip() == "t"), "")
+    parts = [
+        part.partition("=") for part in _require_header(received, "Stripe-Signature").split(",")
+    ]
+    timestamp = next((value for name, _, value in parts if name.strip() == "t"), "")
     given = (value for name, _, value in parts if name.strip() == "v1")
-    _require(_hex(secrets, received, f"{sent}."), given)
-    _require_recent(sent, received.now_s)
+    _require_match(_hex_digests(secrets, received, f"{timestamp}."), given)
+    _require_recent(timestamp, received.now_s)
     return Delivery(received.field("id"), received.field("type"))
 
 
 def _github(secrets: list[str], received: Received) -> Delivery:
-    signature = _header(received, "X-Hub-Signature-256")
-    _require((f"sha256={each}" for each in _hex(secrets, received)), [signature])
+    signature = _require_header(received, "X-Hub-Signature-256")
+    _require_match((f"sha256={each}" for each in _hex_digests(secrets, received)), [signature])
     event = received.header("X-GitHub-Event")
     delivery_id = _id_and_body("github", received, "X-GitHub-Delivery")
     legacy_id = body_id("github", received)
-    return Delivery(delivery_id, event, answers_only=event == "ping", legacy_id=legacy_id)
+    return Delivery(delivery_id, event, is_test=event == "ping", legacy_id=legacy_id)
 
 
 def _slack(secrets: list[str], received: Received) -> Delivery:
     # Slack checks the certificate of a slash command with a small form that may be unsigned.
     if len(received.body) <= SSL_CHECK_BYTES_MAX and received.field("ssl_check") == "1":
-        return Delivery("", "ssl_check", answers_only=True, empty_reply=True)
-    sent = _header(received, "X-Slack-Request-Timestamp")
-    signature = _header(received, "X-Slack-Signature")
-    _require((f"v0={each}" for each in _hex(secrets, received, f"v0:{sent}:")), [signature])
-    _require_recent(sent, received.now_s)
+        return Delivery("", "ssl_check", is_test=True, empty_reply=True)
+    timestamp = _require_header(received, "X-Slack-Request-Timestamp")
+    signature = _require_header(received, "X-Slack-Signature")
+    _require_match(
+        (f"v0={each}" for each in _hex_digests(secrets, received, f"v0:{timestamp}:")), [signature]
+    )
+    _require_recent(timestamp, received.now_s)
     kind = received.field("type")
     if kind == "url_verification":
-        return Delivery("", kind, received.field("challenge"), answers_only=True)
+        return Delivery("", kind, received.field("challenge"), is_test=True)
     event = received.field("event", "type") or kind or received.field("command")
     # Only the Events API ignores the response body. Commands and interactions act on it.
     delivery_id = received.field("event_id") or signature
@@ -173,9 +179,9 @@ def _slack(secrets: list[str], received: Received) -> Delivery:
 
 
 def _shopify(secrets: list[str], received: Received) -> Delivery:
-    signature = _header(received, "X-Shopify-Hmac-Sha256")
+    signature = _require_header(received, "X-Shopify-Hmac-Sha256")
     digests = received.digests(secret.encode() for secret in secrets)
-    _require((base64.b64encode(each).decode() for each in digests), [signature])
+    _require_match((base64.b64encode(each).decode() for each in digests), [signature])
     delivery_id = _id_and_body("shopify", received, "X-Shopify-Webhook-Id", "X-Shopify-Event-Id")
     topic = received.header("X-Shopify-Topic")
     legacy_id = f"{topic} {hashlib.sha256(received.body).hexdigest()}"
@@ -188,7 +194,7 @@ def _token(secrets: list[str], received: Received) -> Delivery:
         raise Refused("the request has no token: send the secret as `Authorization: Bearer ...`")
     scheme, _, token = given.partition(" ")
     offered = [given, token] if scheme.lower() == "bearer" else [given]
-    _require(secrets, offered, "its token does not match the hook's secret")
+    _require_match(secrets, offered, "its token does not match the hook's secret")
     delivery_id = received.header("Idempotency-Key") or received.header("webhook-id")
     legacy_id = "" if delivery_id else received.header("X-Gitlab-Event-UUID")
     if legacy_id:
@@ -208,7 +214,7 @@ SENDERS: dict[str, Callable[[list[str], Received], Delivery]] = {
 }
 
 
-def _header(received: Received, name: str) -> str:
+def _require_header(received: Received, name: str) -> str:
     value = received.header(name)
     if not value:
         raise Refused(
@@ -218,30 +224,30 @@ def _header(received: Received, name: str) -> str:
     return value
 
 
-def _hex(secrets: list[str], received: Received, prefix: str = "") -> Iterator[str]:
+def _hex_digests(secrets: list[str], received: Received, prefix: str = "") -> Iterator[str]:
     return (each.hex() for each in received.digests(map(str.encode, secrets), prefix))
 
 
-def _require(
-    right: Iterable[str],
+def _require_match(
+    expected: Iterable[str],
     given: Iterable[str],
     reason: str = "it is signed with another secret, or was changed after it was signed",
 ) -> None:
     """Raises Refused unless a given value is right. All pairs are compared, to prevent timing
     attacks."""
     offered = [each.strip().encode(errors="replace") for each in given]
-    if not sum(hmac.compare_digest(each.encode(), one) for each in right for one in offered):
+    if not sum(hmac.compare_digest(each.encode(), one) for each in expected for one in offered):
         raise Refused(reason)
 
 
-def _require_recent(sent: str, now_s: float) -> None:
+def _require_recent(timestamp: str, now_s: float) -> None:
     """Raises Refused if the signed timestamp is too far from now, to prevent replay attacks."""
-    if not (sent.isascii() and sent.isdecimal() and len(sent) < 12):
+    if not (timestamp.isascii() and timestamp.isdecimal() and len(timestamp) < 12):
         raise Refused("the signature's timestamp is not a number of seconds")
-    late_s = now_s - int(sent)
-    if abs(late_s) > OLD_SECONDS:
-        when = "ago" if late_s > 0 else "from now"
+    age_s = now_s - int(timestamp)
+    if abs(age_s) > SIGNATURE_AGE_SECONDS_MAX:
+        when = "ago" if age_s > 0 else "from now"
         raise Refused(
-            f"the request was signed {abs(late_s):.0f} s {when}: check the clocks of the sender "
+            f"the request was signed {abs(age_s):.0f} s {when}: check the clocks of the sender "
             "and the nodes"
         )

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 from msgspec import UNSET, Raw, Struct
 
-from cluster.actors.payloads.command_encryption import opened_row
+from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal, prefix_of
@@ -38,7 +38,7 @@ from quorate.wire.triggered_jobs import StartedRequest
 
 log = logging.getLogger("quorate.api")
 
-LOG_AGAIN_MS = 600_000
+LOG_INTERVAL_MS = 600_000
 LOGGED_MAX = 10_000  # rules and hooks
 FIELDS = StartedRequest.__struct_fields__
 _decode = msgspec.json.Decoder(StartedRequest).decode
@@ -63,12 +63,12 @@ def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
     single_job_group(request, services.clock.now_ms(), services.settings)
     extras_of(request)
     default = StartedRequest(name="")
-    given = {
+    set_fields = {
         name: value
         for name in FIELDS
         if (value := getattr(job, name)) is not UNSET and value != getattr(default, name)
     }
-    definition = encode_json(given)
+    definition = encode_json(set_fields)
     _require_readable(definition)
     return definition
 
@@ -102,8 +102,8 @@ def request_of(
     request = _request(job, quoted(encode_json(payload)))
     request.tags = [*(request.tags or ()), tag]
     if job.key is not None:
-        known = lenient_json(bytes(body)) if isinstance(body, Raw) else body
-        request.unique_key = _key_of(value_at(known, job.key))
+        parsed_body = lenient_json(bytes(body)) if isinstance(body, Raw) else body
+        request.unique_key = _key_of(value_at(parsed_body, job.key))
     return request
 
 
@@ -118,7 +118,7 @@ def report_missing_key(
     if (pointer := _decode(definition).key) is None:
         return False
     logged, now_ms = services.keyless_logged_ms, services.clock.monotonic_ms()
-    if source not in logged or now_ms - logged[source] >= LOG_AGAIN_MS:
+    if source not in logged or now_ms - logged[source] >= LOG_INTERVAL_MS:
         if len(logged) >= LOGGED_MAX:
             logged.clear()
         logged[source] = now_ms
@@ -146,7 +146,7 @@ def _request(job: StartedRequest, payload: bytes) -> JobRequest:
     return JobRequest(**{**fields, "payload": Raw(payload)})
 
 
-async def start(
+async def submit_triggered(
     services: Services, groups: list[JobGroup], key: RequestKey, keys: Sequence[KeysOrNotes]
 ) -> Submitted:
     """Submits the jobs. A repeat of an accepted request gets the original result, even if the queue
@@ -154,9 +154,9 @@ async def start(
     try:
         return await submit(services, groups, key, keys)
     except ProblemError as problem:
-        if (answered := await earlier_result_if_full(services, key, problem)) is None:
+        if (earlier_result := await earlier_result_if_full(services, key, problem)) is None:
             raise
-        return answered
+        return earlier_result
 
 
 def submitting_principal(kind: str, name: str, tenant: str) -> Principal:
@@ -204,20 +204,22 @@ class Stored(NamedTuple):
     options: Options
 
 
-def stored_form(services: Services, definition: bytes, options: Options, needs: str) -> bytes:
+def stored_form(
+    services: Services, definition: bytes, options: Options, level_message: str
+) -> bytes:
     """Encodes a job definition and its options for the field `job` of a stored rule or hook. If
     older members could not read the options, this raises ProblemError with a message that begins
-    with `needs`.
+    with `level_message`.
     """
     if options != Options():
-        require_level(services.raft.feature_level, LEVEL_12, needs)
+        require_level(services.raft.feature_level, LEVEL_12, level_message)
         definition = encode_json({**_fields(definition), OPTIONS: options})
     return escape_plaintext(definition)
 
 
 def decrypted(services: Services, row: Row) -> Row:
     """Returns the row with its encrypted fields readable. Raises KeyMissing."""
-    return opened_row(services.data_keys, row, row.tenant)
+    return decrypted_row(services.data_keys, row, row.tenant)
 
 
 def read_stored(row: Hook | Rule) -> Stored:

@@ -17,13 +17,13 @@ from aiohttp import web
 from cluster.actors.payloads.encryption_envelopes import MARK, escape_plaintext
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.secrets import secret_value
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import (
     BODY_BYTES_MAX,
-    KEPT,
+    HANDLER_STATE,
     SERVICES,
     Call,
     Query,
@@ -38,7 +38,7 @@ from cluster.api.hooks.provider_signatures import (
     Refused,
     body_id,
     documented_headers,
-    read,
+    verify_delivery,
 )
 from cluster.api.hooks.triggered_jobs import (
     Options,
@@ -48,8 +48,8 @@ from cluster.api.hooks.triggered_jobs import (
     read_stored,
     report_missing_key,
     request_of,
-    start,
     stored_form,
+    submit_triggered,
     submitting_principal,
 )
 from cluster.api.hooks.webhook_body_parsing import decompressed, repaired_text
@@ -79,14 +79,14 @@ from quorate.wire.parsing.job_fields import AddressName
 from quorate.wire.parsing.substitute_secrets_in_urls import OWN_REFERENCE, filled
 
 # How long deliveries are deduplicated. Senders retry for at most three days.
-KNOWN_MS = 7 * 86_400_000
+DEDUPLICATION_MS = 7 * 86_400_000
 # The prefix of deliveries' idempotency keys. Users' keys are printable, so they cannot collide.
-KEY = "\x1dhook"
-REFUSED = "this delivery is refused: "
-AT_ONCE_BYTES = 64 << 10  # Larger bodies are checked and parsed in a thread.
+IDEMPOTENCY_PREFIX = "\x1dhook"
+REFUSAL_PREFIX = "this delivery is refused: "
+INLINE_BYTES_MAX = 64 << 10  # Larger bodies are checked and parsed in a thread.
 
 routes = Routes("hooks")
-ONE: dict[str, Any] = {"path": "/v1/hooks/{name}", "places": {"name": AddressName}}
+ITEM_ROUTE: dict[str, Any] = {"path": "/v1/hooks/{name}", "path_parameters": {"name": AddressName}}
 
 
 @dataclass
@@ -125,22 +125,22 @@ async def list_hooks(call: Call[None, NamesQuery]) -> Page[HookView]:
     return await page_of_rows(call, table, lambda row: _answer(call, row))
 
 
-@routes.add("GET", summary="Show a hook", need=READ_TENANT, **ONE)
+@routes.add("GET", summary="Show a hook", need=READ_TENANT, **ITEM_ROUTE)
 async def get_hook(call: Call[None, ReadQuery]) -> HookView:
     return _answer(call, named_row(call, hooks(call.services.raft.state)))
 
 
-@routes.add("PUT", summary="Create or replace a hook", need=OPERATE_TENANT, **ONE)
+@routes.add("PUT", summary="Create or replace a hook", need=OPERATE_TENANT, **ITEM_ROUTE)
 async def put_hook(call: Call[HookRequest, Query]) -> HookView:
-    wanted, name, services = call.body, with_tenant(call.path("name")), call.services
+    request, name, services = call.body, with_tenant(call.path("name")), call.services
     table = hooks(services.raft.state)
-    require_below_count_limit("hooks", name, table.by_name, ADDRESSES_MAX)
-    given = [each for each in (wanted.secret, wanted.old_secret) if each is not None]
-    definition = definition_of(services, wanted.job, f"hook:{without_tenant(name)}")
-    options = Options(wanted.deduplicate_by, wanted.headers)
+    require_below_count_limit("hooks", name, table.by_name, TRIGGER_RESOURCES_MAX)
+    sent_secrets = [each for each in (request.secret, request.old_secret) if each is not None]
+    definition = definition_of(services, request.job, f"hook:{without_tenant(name)}")
+    options = Options(request.deduplicate_by, request.headers)
     job = stored_form(services, definition, options, "`deduplicate_by` and `headers` need")
-    secrets = tuple(OWN_REFERENCE.sub(_owned, each) for each in given)
-    row = Hook(name, wanted.sender, secrets, job, tuple(wanted.events), PRINCIPAL.get().tenant)
+    secrets = tuple(OWN_REFERENCE.sub(_with_tenant_reference, each) for each in sent_secrets)
+    row = Hook(name, request.sender, secrets, job, tuple(request.events), PRINCIPAL.get().tenant)
     for secret in row.secrets:
         if len(secret) > SECRET_CHARACTERS_MAX:
             raise validation_error(
@@ -155,7 +155,7 @@ async def put_hook(call: Call[HookRequest, Query]) -> HookView:
     return _answer(call, named_row(call, table))
 
 
-@routes.add("DELETE", summary="Delete a hook", need=OPERATE_TENANT, **ONE)
+@routes.add("DELETE", summary="Delete a hook", need=OPERATE_TENANT, **ITEM_ROUTE)
 async def delete_hook(call: Call[None, Query]) -> None:
     name = with_tenant(call.path("name"))
     await propose(call.services, DeleteHook(name))
@@ -166,15 +166,15 @@ def _count_refusal(request: web.Request, problem: ProblemError) -> None:
     """Counts every error response, including those that are raised before the handler runs."""
     name = request.match_info["name"]
     if hooks(request.app[SERVICES].raft.state).find(name) is not None:
-        counts = request.app[KEPT].of(Counters).of(name)
+        counts = request.app[HANDLER_STATE].of(Counters).of(name)
         counts.refused += 1
-        counts.refusal = _escape_encryption_marks(problem.detail.removeprefix(REFUSED))
+        counts.refusal = _escape_encryption_marks(problem.detail.removeprefix(REFUSAL_PREFIX))
 
 
 @routes.add(
     "POST", summary="Receive a signed webhook delivery", need=OPEN, decodes=False,
     answer=HookDelivery, compressed=True, on_refusal=_count_refusal,
-    problems=("unknown_hook", "unauthorized", "payload_too_large", "validation"), **ONE,
+    problems=("unknown_hook", "unauthorized", "payload_too_large", "validation"), **ITEM_ROUTE,
 )  # fmt: skip
 async def deliver(call: Call[None, Query]) -> web.Response:
     """Starts a job, unless this delivery did so before. If that job has failed for good, it runs
@@ -186,7 +186,7 @@ async def deliver(call: Call[None, Query]) -> web.Response:
         raise ProblemError("unknown_hook", f"no webhook is called {name:.200}")
     row = decrypted(services, row)
     secrets = [_resolve_secret(call, each) for each in row.secrets]
-    if len(call.raw) > AT_ONCE_BYTES or "Content-Encoding" in call.request.headers:
+    if len(call.raw) > INLINE_BYTES_MAX or "Content-Encoding" in call.request.headers:
         received, delivery, data = await asyncio.to_thread(_verified, call, row.sender, secrets)
     else:
         received, delivery, data = _verified(call, row.sender, secrets)
@@ -211,15 +211,15 @@ def _verified(
     compressed = None if body is call.raw else call.raw
     received = Received(headers, body, services.clock.now_ms() / 1000, compressed)
     try:
-        return received, read(sender, secrets, received), received.data
+        return received, verify_delivery(sender, secrets, received), received.data
     except Refused as error:
-        raise ProblemError("unauthorized", f"{REFUSED}{error}") from None
+        raise ProblemError("unauthorized", f"{REFUSAL_PREFIX}{error}") from None
 
 
 def _reason_to_ignore(row: Hook, delivery: Delivery, data: Any) -> str:
     """Returns why the hook does not want this delivery, or "" if it does. Raises ProblemError if
     the event name cannot be read, because the hook may want the delivery."""
-    if delivery.answers_only:
+    if delivery.is_test:
         return f"The event {delivery.event!r} only tests the address."
     if _is_wanted(row, delivery.event):
         return ""
@@ -262,7 +262,7 @@ async def _start(
     key = _legacy_key(services, row, delivery) or _key_of(row, delivery_id)
     request = with_defaults(services, request)
     group = single_job_group(request, services.clock.now_ms(), services.settings)
-    result = await start(services, [group], key, [extras_of(request)])
+    result = await submit_triggered(services, [group], key, [extras_of(request)])
     job_id = ids_of(result)[0]
     if not job_id:
         return _ignored(counts, "Another job has the same key, and on_conflict is 'reject'.")
@@ -290,7 +290,7 @@ def _key_of(row: Hook, delivery_id: str) -> RequestKey:
     if not delivery_id:
         return RequestKey()
     digest = hashlib.sha256(delivery_id.encode(errors="replace")).hexdigest()
-    return RequestKey(f"{KEY} {row.name} {digest}", ttl_ms=KNOWN_MS)
+    return RequestKey(f"{IDEMPOTENCY_PREFIX} {row.name} {digest}", ttl_ms=DEDUPLICATION_MS)
 
 
 def _legacy_key(services: Services, row: Hook, delivery: Delivery) -> RequestKey | None:
@@ -315,6 +315,6 @@ def _resolve_secret(call: Call[Any, Any], secret: str) -> str:
     return filled(secret, lambda name: secret_value(call.services, call.request.app, name))
 
 
-def _owned(found: Any) -> str:
+def _with_tenant_reference(reference: Any) -> str:
     """Adds the caller's tenant prefix to a `secret://` reference, which binds it to that tenant."""
-    return f"secret://{with_tenant(found[1])}"
+    return f"secret://{with_tenant(reference[1])}"

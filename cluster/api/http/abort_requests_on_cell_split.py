@@ -21,7 +21,7 @@ READS = ("GET", "HEAD")
 UNROUTED = ("/v1/cells", "/v1/cluster")
 
 
-class Interruption:
+class RequestInterrupter:
     """The outermost middleware, which tracks running requests so that it can abort those whose
     tenant moves to another cell.
     """
@@ -37,7 +37,7 @@ class Interruption:
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         task = asyncio.current_task()
         if self._is_stopping:
-            _close(request, None)
+            _abort(request, None)
             raise asyncio.CancelledError
         self._running[task] = request
         try:
@@ -48,18 +48,18 @@ class Interruption:
     def _on_split(self) -> None:
         """Aborts the running requests that may concern a moved tenant. A write without a tenant's
         key, such as a webhook, may also concern a moved tenant."""
-        moved = frozenset(splits(self._raft.state).cut()[-1].tenants)
+        moved = frozenset(splits(self._raft.state).handed_over()[-1].tenants)
         for task, request in [*self._running.items()]:
             tenant = self._tenant_of(request)
             is_write = request.method not in READS and not request.path.startswith(UNROUTED)
             if tenant in moved or (is_write and not tenant):
-                _close(request, task)
+                _abort(request, task)
 
     def interrupt_all(self) -> None:
         """Interrupt all requests, also later ones, because this node leaves for the new cell."""
         self._is_stopping = True
         for task, request in [*self._running.items()]:
-            _close(request, task)
+            _abort(request, task)
 
     def _tenant_of(self, request: web.Request) -> str:
         credential = credential_in(request.headers)
@@ -67,11 +67,11 @@ class Interruption:
         return "" if principal is None else principal.tenant
 
 
-def _close(request: web.Request, task: asyncio.Task[Any] | None) -> None:
+def _abort(request: web.Request, task: asyncio.Task[Any] | None) -> None:
     if request.transport is not None:
         request.transport.abort()
     if task is not None:
         task.cancel()
 
 
-INTERRUPTION = web.AppKey("interruption", Interruption)
+INTERRUPTION = web.AppKey("interruption", RequestInterrupter)

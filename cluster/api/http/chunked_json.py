@@ -17,10 +17,10 @@ from cluster.machine.base.yielding_generators import Steps
 
 CHUNK_BYTES = 256 << 10
 
-_BEGINNING = re.compile(rb'\s*(\{\s*"[^"\\]{1,64}")')
-_PLACE = re.compile(r"\(byte (\d+)\)")
+_ITEM_PREFIX = re.compile(rb'\s*(\{\s*"[^"\\]{1,64}")')
+_ERROR_OFFSET = re.compile(r"\(byte (\d+)\)")
 _COMMA = 0x2C
-_pass_over = msgspec.json.Decoder(msgspec.Raw).decode
+_skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def read_in_chunks(
@@ -31,49 +31,49 @@ def read_in_chunks(
     The range must not start or end with whitespace. For invalid JSON, `read` must raise
     msgspec.DecodeError without side effects. Raises ProblemError.
     """
-    first = _BEGINNING.match(raw, start)
+    first = _ITEM_PREFIX.match(raw, start)
     cut = start - 1
     while cut < end:
-        at = cut + 1
-        if at == end and at > start:
+        chunk_start = cut + 1
+        if chunk_start == end and chunk_start > start:
             message = f"JSON is malformed: trailing comma in array (byte {end})"
             raise ProblemError("invalid_json", message)
-        cut = _guess(raw, at, end, first[1]) if first is not None else 0
+        cut = _guess_boundary(raw, chunk_start, end, first[1]) if first is not None else 0
         if cut:
             try:
-                yield from read(b"[%b]" % raw[at:cut])
+                yield from read(b"[%b]" % raw[chunk_start:cut])
             except msgspec.DecodeError:
                 cut = 0
         if not cut:
-            cut = yield from _pass_items(raw, at, end)
-            yield from read(b"[%b]" % raw[at:cut])
+            cut = yield from _skip_items(raw, chunk_start, end)
+            yield from read(b"[%b]" % raw[chunk_start:cut])
         yield
 
 
-def _guess(raw: bytes, at: int, end: int, beginning: bytes) -> int:
+def _guess_boundary(raw: bytes, chunk_start: int, end: int, item_prefix: bytes) -> int:
     """Guesses the offset of the comma that ends the next chunk. Returns 0 if it has no guess."""
-    wanted = at + CHUNK_BYTES
-    if wanted >= end:
+    target_offset = chunk_start + CHUNK_BYTES
+    if target_offset >= end:
         return end
-    found = raw.find(beginning, wanted, wanted + CHUNK_BYTES)
-    comma = raw.rfind(b",", at, found) if found > 0 else -1
-    return 0 if comma < 0 or raw[comma + 1 : found].strip() else comma
+    item_offset = raw.find(item_prefix, target_offset, target_offset + CHUNK_BYTES)
+    comma = raw.rfind(b",", chunk_start, item_offset) if item_offset > 0 else -1
+    return 0 if comma < 0 or raw[comma + 1 : item_offset].strip() else comma
 
 
-def _pass_items(raw: bytes, at: int, end: int) -> Steps[int]:
+def _skip_items(raw: bytes, chunk_start: int, end: int) -> Steps[int]:
     """Skips about one chunk of items. Returns the offset of the following comma, or `end`."""
-    text, item = memoryview(raw)[:end], at
-    while item - at < CHUNK_BYTES:
+    text, item_offset = memoryview(raw)[:end], chunk_start
+    while item_offset - chunk_start < CHUNK_BYTES:
         try:
-            _pass_over(text[item:])
+            _skip_value(text[item_offset:])
         except msgspec.DecodeError as error:
             # The error's position is the end of the item.
-            place = _PLACE.search(str(error))
-            item += int(place[1]) if place is not None else 0
-            if "trailing characters" not in str(error) or raw[item - 1] != _COMMA:
-                message = _PLACE.sub(f"(byte {item})", str(error))
+            error_offset = _ERROR_OFFSET.search(str(error))
+            item_offset += int(error_offset[1]) if error_offset is not None else 0
+            if "trailing characters" not in str(error) or raw[item_offset - 1] != _COMMA:
+                message = _ERROR_OFFSET.sub(f"(byte {item_offset})", str(error))
                 raise ProblemError("invalid_json", message) from None
         else:
             return end
         yield
-    return item - 1
+    return item_offset - 1

@@ -12,7 +12,9 @@ from contextlib import asynccontextmanager
 
 from aiohttp import web
 
-_WHEN_LEFT: web.RequestKey[list[Callable[[], object]]] = web.RequestKey("when_left", list)
+_DISCONNECT_CALLBACKS: web.RequestKey[list[Callable[[], object]]] = web.RequestKey(
+    "when_left", list
+)
 
 
 class ClientDisconnectedError(ConnectionError):
@@ -21,12 +23,12 @@ class ClientDisconnectedError(ConnectionError):
 
 def on_client_disconnect(request: web.Request, call: Callable[[], object]) -> None:
     """Registers a callback that runs if the client disconnects before it has its response."""
-    request.setdefault(_WHEN_LEFT, []).append(call)
+    request.setdefault(_DISCONNECT_CALLBACKS, []).append(call)
 
 
 def notify_disconnect(request: web.BaseRequest) -> None:
     """Runs the request's disconnect callbacks."""
-    for call in request.get(_WHEN_LEFT, ()):
+    for call in request.get(_DISCONNECT_CALLBACKS, ()):
         call()
 
 
@@ -35,21 +37,21 @@ async def while_connected(request: web.Request) -> AsyncIterator[None]:
     """Interrupts the enclosed block with ClientDisconnectedError when the client disconnects."""
     if request.transport is None:
         raise ClientDisconnectedError
-    limit = asyncio.timeout(None)
+    timeout = asyncio.timeout(None)
     is_inside = True
 
-    def leave() -> None:
+    def interrupt() -> None:
         if is_inside:
-            limit.reschedule(0.0)
+            timeout.reschedule(0.0)
 
-    on_client_disconnect(request, leave)
+    on_client_disconnect(request, interrupt)
     try:
-        async with limit:
+        async with timeout:
             try:
                 yield
             finally:
                 is_inside = False
     except TimeoutError:
-        if limit.expired():
+        if timeout.expired():
             raise ClientDisconnectedError from None
         raise

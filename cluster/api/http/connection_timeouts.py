@@ -45,11 +45,11 @@ class MalformedRequestLog:
                 if isinstance(error, HttpProcessingError)
                 else "the request is not valid UTF-8"
             )
-            what = message.partition("\n")[0].partition(":")[0]  # omits the client's bytes
+            summary = message.partition("\n")[0].partition(":")[0]  # omits the client's bytes
             log.warning(
                 "a request from %s was refused: %.100s; others like it are only counted, in "
                 "quorate_http_malformed",
-                sender, what,
+                sender, summary,
             )  # fmt: skip
 
 
@@ -72,26 +72,26 @@ class Connection(web.RequestHandler):
             "_request_bytes_left",
             "_malformed",
             "_stall_timer",
-            "_shortcut",
+            "_fast_path",
             "_unread_bytes",
             "_unread_timer",
         ),
-        *("_stays_for", "_has_received_data"),
+        *("_requests_before_fast_path", "_has_received_data"),
     )
 
     def __init__(
         self,
         server: web.Server,
         malformed: MalformedRequestLog,
-        shortcut: FastPath | None = None,
-        stays_for: int = 0,
+        fast_path: FastPath | None = None,
+        requests_before_fast_path: int = 0,
     ) -> None:
-        """Sets up the connection. `stays_for` is the number of requests that are served here first,
-        although they suit the fast path."""
+        """Sets up the connection. `requests_before_fast_path` is the number of requests that are
+        served here first, although they suit the fast path."""
         super().__init__(server, loop=asyncio.get_running_loop(), **HANDLER_ARGS)
         self._malformed = malformed
-        self._shortcut = shortcut
-        self._stays_for = stays_for
+        self._fast_path = fast_path
+        self._requests_before_fast_path = requests_before_fast_path
         self._request_bytes_left = -1  # unread bytes of the latest request; -1 before the first
         self._has_received_data = False  # whether data arrived since the last check
         self._stall_timer: asyncio.TimerHandle | None = None  # None while idle between requests
@@ -100,29 +100,29 @@ class Connection(web.RequestHandler):
 
     def data_received(self, data: bytes) -> None:
         # aiohttp passes empty data when it resumes parsing its buffer.
-        if data and self._shortcut is not None and self._hands_over(self._shortcut, data):
+        if data and self._fast_path is not None and self._try_hand_over(self._fast_path, data):
             return
         super().data_received(data)
         self._has_received_data = True
         if self._stall_timer is None and not self._upgraded:
             self._stall_timer = self._loop.call_later(SILENT_S, self._check_stalled)
 
-    def _hands_over(self, shortcut: FastPath, data: bytes) -> bool:
+    def _try_hand_over(self, fast_path: FastPath, data: bytes) -> bool:
         left_bytes = self._request_bytes_left
-        waits = self._waiter is not None and not (self._messages or self._close)
-        suits = (
+        is_idle = self._waiter is not None and not (self._messages or self._close)
+        suits_fast_path = (
             left_bytes == 0
-            and waits
+            and is_idle
             and self._current_request is None
-            and shortcut.is_simple_request(data)
+            and fast_path.is_simple_request(data)
         )
-        if suits and self._stays_for:
-            self._stays_for -= 1
-        elif suits:
+        if suits_fast_path and self._requests_before_fast_path:
+            self._requests_before_fast_path -= 1
+        elif suits_fast_path:
             transport, self.transport = self.transport, None  # keeps the socket open
             self.connection_lost(None)
             assert transport is not None
-            shortcut.take_over(transport, data)
+            fast_path.take_over(transport, data)
             return True
         if left_bytes <= 0:
             end = data.find(HEAD_END, 0, HEAD_BYTES_MAX)
@@ -130,7 +130,7 @@ class Connection(web.RequestHandler):
             left_bytes = -1 if length is None else end + len(HEAD_END) + length
         self._request_bytes_left = left_bytes - len(data)
         if self._request_bytes_left < 0:  # The start of the next request is no longer known.
-            self._shortcut = None
+            self._fast_path = None
         return False
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -167,8 +167,8 @@ class Connection(web.RequestHandler):
         self._stall_timer = None
         if self._upgraded:
             return
-        is_held = self._reading_paused or self._buffer_paused  # This node paused reading.
-        if self._has_received_data or is_held or self._owes_answer():
+        is_read_paused = self._reading_paused or self._buffer_paused  # This node paused reading.
+        if self._has_received_data or is_read_paused or self._owes_answer():
             self._has_received_data = False
             self._stall_timer = self._loop.call_later(SILENT_S, self._check_stalled)
         elif self._is_mid_request():

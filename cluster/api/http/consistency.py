@@ -61,14 +61,14 @@ async def confirm_leadership(proof: LeadershipProof) -> None:
         ) from None
 
 
-async def of_leader(proof: LeadershipProof, answer: Callable[[], Awaitable[T]]) -> T:
-    """Runs `answer` and withholds its result or error until this node's leadership is confirmed.
+async def run_with_leader_proof(proof: LeadershipProof, handle: Callable[[], Awaitable[T]]) -> T:
+    """Runs `handle` and withholds its result or error until this node's leadership is confirmed.
 
     Raises NotLeader if another node leads. Nothing was applied then, and the request can be
     forwarded.
     """
     try:
-        answered = await answer()
+        result = await handle()
     except Exception as error:
         problem = problem_of(error)
         # A 5xx error says nothing about the replicated state, so it needs no confirmation.
@@ -76,6 +76,6 @@ async def of_leader(proof: LeadershipProof, answer: Callable[[], Awaitable[T]]) 
             await confirm_leadership(proof)
         raise
     # A transfer can end the leadership between the commit of a write and its response.
-    if not (proof.is_given or proof.has_committed_in_epoch):
+    if not (proof.is_proven or proof.has_committed_in_epoch):
         await confirm_leadership(proof)
-    return answered
+    return result

@@ -20,19 +20,19 @@ from cluster.settings.addresses import is_loopback
 
 SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS"))
 # Nobody can register these domains. Containers reach their host as host.docker.internal.
-RESERVED = (".localhost", ".internal")
+RESERVED_DOMAINS = (".localhost", ".internal")
 
 
 class Origins:
     """Checks the Origin and Host headers of requests."""
 
     def __init__(self, settings: Settings) -> None:
-        self._names = (_name(settings.advertise_http), _name(settings.http))
-        self._is_private = is_loopback(settings.http)
+        self._names = (_hostname(settings.advertise_http), _hostname(settings.http))
+        self._is_loopback = is_loopback(settings.http)
 
     def accepts_host(self, host: str) -> bool:
         """Returns whether this node accepts `host` as a Host header."""
-        return not self._is_private or _is_own(host, self._names)
+        return not self._is_loopback or _is_safe_host(host, self._names)
 
     def check(self, request: web.Request) -> None:
         """Raises cross_origin if the request has a foreign Host or comes from another site."""
@@ -44,7 +44,7 @@ class Origins:
                 "node's IP address or localhost, or put that name in the setting advertise_http",
             )
         origin = request.headers.get("Origin")
-        if _is_foreign(request, origin):
+        if _is_cross_site(request, origin):
             source = f"pages of {origin:.200}" if origin is not None else "other pages"
             raise ProblemError(
                 "cross_origin",
@@ -52,7 +52,7 @@ class Origins:
             )
 
 
-def _is_foreign(request: web.Request, origin: str | None) -> bool:
+def _is_cross_site(request: web.Request, origin: str | None) -> bool:
     if request.method in SAFE_METHODS and "Upgrade" not in request.headers:
         return False
     # A page cannot forge this header, and a proxy does not change its meaning.
@@ -74,11 +74,11 @@ def scheme_of(request: web.Request) -> str:
 
 
 @lru_cache(maxsize=256)
-def _is_own(host: str, names: tuple[str, ...]) -> bool:
+def _is_safe_host(host: str, names: tuple[str, ...]) -> bool:
     """Returns whether `host` is safe from DNS rebinding: one of the node's `names`, an IP address,
     a name without a dot, or a reserved domain."""
-    name = _name(host)
-    if name in names or "." not in name or name.endswith(RESERVED):
+    name = _hostname(host)
+    if name in names or "." not in name or name.endswith(RESERVED_DOMAINS):
         return True
     try:
         ipaddress.ip_address(name)
@@ -87,7 +87,7 @@ def _is_own(host: str, names: tuple[str, ...]) -> bool:
     return True
 
 
-def _name(address: str) -> str:
+def _hostname(address: str) -> str:
     """Returns the host in `host:port`."""
     try:
         return urlsplit(f"//{address}").hostname or ""

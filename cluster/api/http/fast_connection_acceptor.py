@@ -133,7 +133,7 @@ class Acceptor:
         )
 
     def _connections_full(self) -> bytes:
-        reason = self._services.vitals.files.sentence()
+        reason = self._services.vitals.files.describe()
         return self._problem(
             ProblemError(
                 "connections_full",
@@ -305,13 +305,13 @@ class Acceptor:
         reply(None)
 
     def _respond_with_job(self, reply: Reply, job_id: int) -> None:
-        found = live_job_response(self._services, job_id)
-        if found is None:
+        job_view = live_job_response(self._services, job_id)
+        if job_view is None:
             task = asyncio.create_task(self._respond_from_history(reply, job_id))
             self._history_lookups.add(task)
             task.add_done_callback(self._history_lookups.discard)
             return
-        reply(self._render(job_id, encode_json(found)))
+        reply(self._render(job_id, encode_json(job_view)))
 
     async def _respond_from_history(self, reply: Reply, job_id: int) -> None:
         """Responds for a job that has already ended and must be read from the history."""
@@ -367,23 +367,23 @@ class NewConnection(asyncio.Protocol):
     def __init__(
         self,
         files: Files,
-        inside: asyncio.Protocol,
+        protocol: asyncio.Protocol,
         refusal: Callable[[], bytes],
         hand_over: HandOver,
     ) -> None:
         self._files = files
-        self._inside = inside
+        self._protocol = protocol
         self._refusal = refusal
         self._hand_over = hand_over
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        plain = cast(asyncio.Transport, transport)
+        stream_transport = cast(asyncio.Transport, transport)
         if self._files.note_descriptor(transport.get_extra_info("socket").fileno()):
-            following: asyncio.Protocol = self._inside
+            next_protocol: asyncio.Protocol = self._protocol
         else:
-            following = _Refused(self._refusal, self._hand_over)
-        plain.set_protocol(following)
-        following.connection_made(transport)
+            next_protocol = _Refused(self._refusal, self._hand_over)
+        stream_transport.set_protocol(next_protocol)
+        next_protocol.connection_made(transport)
 
 
 class _Refused(asyncio.Protocol):

@@ -12,7 +12,7 @@ import logging
 from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import CHECK_INTERVAL_S
 from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
-from cluster.api.access.response_decryption import AT_ONCE_BYTES, decrypt_payload
+from cluster.api.access.response_decryption import INLINE_BYTES_MAX, decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.http.fast_connection import Reply
 from cluster.api.http.minimal_http import WaitRequest, common_headers, json_response
@@ -92,7 +92,7 @@ class JobLongPolls:
                 poll.start_timer()
 
     def _authorized_reader(self, credential: str) -> Principal | None:
-        principal = self._keyring.holder(credential)
+        principal = self._keyring.principal_for(credential)
         if principal is None or principal.is_foreign:
             return None
         return principal if principal.sees_payloads and principal.may(READ_QUEUE) else None
@@ -134,7 +134,7 @@ def _is_large(view: JobView) -> bool:
     """Returns whether a finished job is too large for the fast path. An unfinished job never is,
     because the ordinary server would start the wait again."""
     size = len(view.payload) + len(view.output or b"")
-    return size > AT_ONCE_BYTES and lifecycle.is_finished(view.state)
+    return size > INLINE_BYTES_MAX and lifecycle.is_finished(view.state)
 
 
 class _LongPoll:

@@ -109,7 +109,7 @@ class Forwarding:
         self._services = services
         self._check_key = check_key
         # The requests that await response headers, with the leader's URL and the time of sending.
-        self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}
+        self._in_flight: dict[asyncio.Timeout, tuple[str, float]] = {}
         self._leader_changed = asyncio.Event()
         services.raft.on_leader(self._on_new_leader)
         services.raft.on_leadership(lambda leads: self._notify_leader_change())
@@ -117,7 +117,7 @@ class Forwarding:
     def _on_new_leader(self, leader: str | None) -> None:
         """Handles a change of leader: requests to the old leader get only a short grace period."""
         self._notify_leader_change()
-        if self._waiting:
+        if self._in_flight:
             grace_s = SUPERSEDED_SECONDS if leader is not None else LEADERLESS_SECONDS
             loop = asyncio.get_running_loop()
             loop.call_later(grace_s, self._give_up_superseded, loop.time())
@@ -127,16 +127,16 @@ class Forwarding:
         get their own grace period at the next change of leader."""
         leader = self._services.raft.leader_http  # may be the same leader, after a short outage
         now_s = asyncio.get_running_loop().time()
-        for limit, (asked, asked_s) in self._waiting.items():
-            if asked != leader and asked_s <= since_s:
-                _move(limit, now_s)
+        for deadline, (sent_to, sent_s) in self._in_flight.items():
+            if sent_to != leader and sent_s <= since_s:
+                _reschedule(deadline, now_s)
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        served = getattr(request.match_info.handler, "__self__", None)
-        if not isinstance(served, EndpointHandler) or served.endpoint.local:
+        endpoint_handler = getattr(request.match_info.handler, "__self__", None)
+        if not isinstance(endpoint_handler, EndpointHandler) or endpoint_handler.endpoint.local:
             return await handler(request)
-        level = served.endpoint.level_of(request)
+        level = endpoint_handler.endpoint.consistency_of(request)
         if level is not None and level != "leader":
             return await self._read_locally(request, handler, level)
         if self._services.raft.is_leader:
@@ -148,7 +148,7 @@ class Forwarding:
                 if level is not None:
                     self._services.metrics.count_read(level)
                 return answer
-        if served.endpoint.upgrade:
+        if endpoint_handler.endpoint.upgrade:
             if await self._leads_soon():
                 await self._check_key(request)
                 return await self._answer(request, handler)
@@ -163,11 +163,15 @@ class Forwarding:
                 leader=leader,
             )
         size = request.content_length or 0
-        if served.endpoint.on_refusal is not None and not served.fits(size):
+        if endpoint_handler.endpoint.on_refusal is not None and not endpoint_handler.fits(size):
             # The leader counts the refusals of this route, so it has to see the request.
-            return await self._forward(request, handler, served.endpoint, dropped_bytes=size)
-        served.require_body_size(size)  # Otherwise the leader would wait for the whole body.
-        return await self._forward(request, handler, served.endpoint)
+            return await self._forward(
+                request, handler, endpoint_handler.endpoint, dropped_bytes=size
+            )
+        endpoint_handler.require_body_size(
+            size
+        )  # Otherwise the leader would wait for the whole body.
+        return await self._forward(request, handler, endpoint_handler.endpoint)
 
     async def _read_locally(
         self, request: web.Request, handler: Handler, level: str
@@ -198,7 +202,7 @@ class Forwarding:
         self, request: web.Request, handler: Handler, endpoint: Endpoint, dropped_bytes: int = 0
     ) -> web.StreamResponse:
         """Forwards the request to the leader, and retries once if that cannot apply it twice."""
-        if len(self._waiting) >= FORWARDED_MAX:
+        if len(self._in_flight) >= FORWARDED_MAX:
             raise ProblemError(
                 "overloaded", "too many requests wait for the leader's answer; try again later"
             )
@@ -208,13 +212,13 @@ class Forwarding:
         repeatable = request.method in SAFE_METHODS or issubclass(endpoint.query, ReadQuery)
         if repeatable and request.body_exists:
             await request.read()  # Buffer the body, because a stream can be sent only once.
-        leader = await self._leader(None)
-        for last in (False, True):
+        leader = await self._wait_for_leader(None)
+        for is_last_try in (False, True):
             if leader is None:  # This node became the leader meanwhile.
                 await self._check_key(request)
                 return await handler(request)
             try:
-                return await send_on(request, endpoint, leader, headers, self._waiting)
+                return await forward_to(request, endpoint, leader, headers, self._in_flight)
             except ClientDisconnectedError:
                 raise
             except (*NEVER_SENT, HandedOverError):
@@ -222,8 +226,8 @@ class Forwarding:
             except (aiohttp.ClientError, TimeoutError, ConnectionError):
                 if not repeatable:
                     raise outcome_unknown() from None
-            if not last:
-                leader = await self._leader(leader)
+            if not is_last_try:
+                leader = await self._wait_for_leader(leader)
         raise no_leader()
 
     def _headers(self, request: web.Request) -> CIMultiDict[str]:
@@ -237,7 +241,7 @@ class Forwarding:
         headers.add(FORWARDED_BY, node_id)
         return headers
 
-    async def _leader(self, failed: str | None) -> str | None:
+    async def _wait_for_leader(self, failed: str | None) -> str | None:
         """Returns the leader's base URL, or None if this node is the leader.
 
         Waits briefly for an election, then raises no_quorum. It returns the leader that just
@@ -248,10 +252,10 @@ class Forwarding:
         give_up_s = loop.time() + LEADER_WAIT_SECONDS
         while not raft.is_leader:
             leader = raft.leader_http if raft.leader_id != raft.node_id else None
-            late = loop.time() >= give_up_s
-            if leader is not None and (leader != failed or late):
+            is_timed_out = loop.time() >= give_up_s
+            if leader is not None and (leader != failed or is_timed_out):
                 return leader
-            if late:
+            if is_timed_out:
                 raise no_leader()
             await self._wait_for_leader_change()
         return None
@@ -263,12 +267,12 @@ class Forwarding:
         if raft.leader_id != raft.node_id:
             return False
         with contextlib.suppress(ProblemError):
-            return await self._leader(None) is None
+            return await self._wait_for_leader(None) is None
         return False
 
     def _notify_leader_change(self) -> None:
-        news, self._leader_changed = self._leader_changed, asyncio.Event()
-        news.set()
+        event, self._leader_changed = self._leader_changed, asyncio.Event()
+        event.set()
 
     async def _wait_for_leader_change(self) -> None:
         """Waits until the leader may have changed."""
@@ -277,7 +281,7 @@ class Forwarding:
                 await self._leader_changed.wait()
 
 
-async def send_on(
+async def forward_to(
     request: web.Request,
     endpoint: Endpoint,
     node: str,
@@ -290,72 +294,72 @@ async def send_on(
     has_body = headers.get("Content-Length") != "0"
     timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=timeout_s)
     async with contextlib.AsyncExitStack() as stack:
-        if endpoint.for_client or issubclass(endpoint.query, ReadQuery):
+        if endpoint.cancels_on_disconnect or issubclass(endpoint.query, ReadQuery):
             # Close the upstream connection when the client leaves, so the leader stops waiting.
             await stack.enter_async_context(while_connected(request))
         # This timeout covers the response headers. The session's timeouts cover the body.
-        async with asyncio.timeout(timeout_s) as limit:
-            if not endpoint.hands_over:
-                waiting[limit] = node, asyncio.get_running_loop().time()
+        async with asyncio.timeout(timeout_s) as deadline:
+            if not endpoint.transfers_leadership:
+                waiting[deadline] = node, asyncio.get_running_loop().time()
             try:
-                answer = await stack.enter_async_context(
+                upstream = await stack.enter_async_context(
                     request.app[SESSION].request(
                         request.method,
                         URL(node + request.rel_url.raw_path_qs, encoded=True),
-                        data=await _body(request, limit, timeout_s) if has_body else None,
+                        data=await _body(request, deadline, timeout_s) if has_body else None,
                         headers=headers,
                         timeout=timeout,
                         allow_redirects=False,
                     )
                 )
             finally:
-                waiting.pop(limit, None)
-        if HANDED_OVER in answer.headers:
+                waiting.pop(deadline, None)
+        if HANDED_OVER in upstream.headers:
             raise HandedOverError
-        kept = end_to_end(answer.headers)
-        length = answer.content_length
+        response_headers = end_to_end(upstream.headers)
+        length = upstream.content_length
         if length is not None and length <= BUFFERED_BYTES_MAX and request.method != "HEAD":
-            del kept["Content-Length"]
-            body = await answer.read()
-            return web.Response(status=answer.status, body=body, headers=kept)
-        return await _pass_on(request, answer, kept)
+            del response_headers["Content-Length"]
+            body = await upstream.read()
+            return web.Response(status=upstream.status, body=body, headers=response_headers)
+        return await _stream_response(request, upstream, response_headers)
 
 
-def _move(limit: asyncio.Timeout, when_s: float) -> None:
+def _reschedule(deadline: asyncio.Timeout, when_s: float) -> None:
     with contextlib.suppress(RuntimeError):  # It has already expired, or the headers have arrived.
-        limit.reschedule(when_s)
+        deadline.reschedule(when_s)
 
 
 async def _body(
-    request: web.Request, limit: asyncio.Timeout, timeout_s: float
+    request: web.Request, deadline: asyncio.Timeout, timeout_s: float
 ) -> bytes | AsyncIterator[bytes] | None:
     if not request.body_exists:
         return None
     # A body that has fully arrived or was already read needs no streaming.
     if request.content.is_eof():
         return await request.read()
-    return _chunks(request.content, limit, timeout_s)
+    return _chunks(request.content, deadline, timeout_s)
 
 
 async def _chunks(
-    content: aiohttp.StreamReader, limit: asyncio.Timeout, timeout_s: float
+    content: aiohttp.StreamReader, deadline: asyncio.Timeout, timeout_s: float
 ) -> AsyncIterator[bytes]:
     """Streams a request body, and extends the deadline after each chunk."""
     loop = asyncio.get_running_loop()
     async for chunk in content.iter_any():
-        _move(limit, loop.time() + timeout_s)
+        _reschedule(deadline, loop.time() + timeout_s)
         yield chunk
-    _move(limit, loop.time() + timeout_s)
+    _reschedule(deadline, loop.time() + timeout_s)
 
 
-async def _pass_on(
-    request: web.Request, answer: aiohttp.ClientResponse, headers: CIMultiDict[str]
+async def _stream_response(
+    request: web.Request, upstream: aiohttp.ClientResponse, headers: CIMultiDict[str]
 ) -> web.StreamResponse:
     """Streams a large response. After a failure midway, it can only abort the connection."""
-    response = web.StreamResponse(status=answer.status, headers=headers)
+    response = web.StreamResponse(status=upstream.status, headers=headers)
     await response.prepare(request)
     try:
-        async for chunk in answer.content.iter_chunked(CHUNK_BYTES):
+        async for chunk in upstream.content.iter_chunked(CHUNK_BYTES):
             await response.write(chunk)
     except (aiohttp.ClientError, TimeoutError):
         if request.transport is not None:
@@ -394,23 +398,23 @@ async def relay_websocket(
     unreachable."""
     offered = request.headers.get("Sec-WebSocket-Protocol", "")
     protocols = [name.strip() for name in offered.split(",") if name.strip()]
-    near = web.WebSocketResponse(
+    worker_socket = web.WebSocketResponse(
         protocols=protocols, max_msg_size=FRAME_BYTES_MAX, compress=False, timeout=CLOSE_SECONDS
     )
-    if not near.can_prepare(request).ok:
+    if not worker_socket.can_prepare(request).ok:
         raise ProblemError(
             "upgrade_required",
             "this address is for workers, and accepts only a WebSocket connection",
         )
-    kept = [
+    forwarded_headers = [
         (name, value)
         for name, value in headers.items()
         if not name.lower().startswith(HANDSHAKE_PREFIX)
     ]
     try:
-        far = await session.ws_connect(
+        leader_socket = await session.ws_connect(
             URL(leader + request.rel_url.raw_path_qs, encoded=True),
-            headers=CIMultiDict(kept),
+            headers=CIMultiDict(forwarded_headers),
             protocols=protocols,
             max_msg_size=FRAME_BYTES_MAX,
             timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
@@ -418,20 +422,20 @@ async def relay_websocket(
     except (aiohttp.ClientError, TimeoutError) as error:
         raise ProblemError("not_leader", f"the leader cannot be reached: {error}") from None
     async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_callback(far.close)
-        await near.prepare(request)
-        stack.push_async_callback(near.close)
-        ways = [
-            asyncio.create_task(_relay_frames(near, far)),
-            asyncio.create_task(_relay_frames(far, near)),
+        stack.push_async_callback(leader_socket.close)
+        await worker_socket.prepare(request)
+        stack.push_async_callback(worker_socket.close)
+        relays = [
+            asyncio.create_task(_relay_frames(worker_socket, leader_socket)),
+            asyncio.create_task(_relay_frames(leader_socket, worker_socket)),
         ]
         try:
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(relays, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for way in ways:
-                way.cancel()
-            await asyncio.gather(*ways, return_exceptions=True)
-    return near
+            for relay in relays:
+                relay.cancel()
+            await asyncio.gather(*relays, return_exceptions=True)
+    return worker_socket
 
 
 async def _relay_frames(source: Socket, target: Socket) -> None:

@@ -28,7 +28,7 @@ from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX
 from quorate.wire.parsing.name_validation import is_printable
 
 REPLAYED = {"Idempotency-Replayed": "true"}
-ANSWERS_BYTES_MAX = 16 << 20  # the total size of cached responses; the oldest are evicted first
+CACHE_BYTES_MAX = 16 << 20  # the total size of cached responses; the oldest are evicted first
 ENTRY_BYTES = 600  # the overhead of one cache entry
 REFUSED, UNKNOWN = 0, 1  # pseudo-statuses for a request without a response to repeat
 
@@ -43,7 +43,7 @@ def idempotency_key(request: web.Request) -> str:
     return key or ""
 
 
-class _Answer(NamedTuple):
+class _CachedResponse(NamedTuple):
     """The cached outcome of a request that proposed a command or got a response."""
 
     fingerprint: int
@@ -53,12 +53,12 @@ class _Answer(NamedTuple):
     body: bytes = b""
 
 
-class Answers:
+class IdempotentResponses:
     """The requests with an idempotency key that this node is answering, or has answered lately."""
 
     def __init__(self) -> None:
         self._running: dict[str, asyncio.Event] = {}
-        self._by_key: dict[str, _Answer] = {}  # the oldest first
+        self._by_key: dict[str, _CachedResponse] = {}  # the oldest first
         self._bytes = 0
 
     async def run_once(
@@ -69,62 +69,73 @@ class Answers:
         handle: Callable[[], Awaitable[web.Response]],
     ) -> web.Response:
         """Runs `handle` once per idempotency key. A repeat gets the first response again."""
-        if not (given := idempotency_key(request)):
+        if not (client_key := idempotency_key(request)):
             return await handle()
-        scope = "\n".join((PRINCIPAL.get().id, request.path, given))
+        scope = "\n".join((PRINCIPAL.get().id, request.path, client_key))
         key = "\x1f" + hashlib.sha256(scope.encode(errors="replace")).hexdigest()[:32]
         while (running := self._running.get(key)) is not None:
             await running.wait()
         fingerprint = zlib.crc32(body, zlib.crc32(request.rel_url.raw_query_string.encode()))
         ttl_ms = round(services.settings.idempotency_ttl_seconds * 1000)
-        mark = SubmitJobs([], key, fingerprint, ttl_ms)
+        key_command = SubmitJobs([], key, fingerprint, ttl_ms)
         self._running[key] = asyncio.Event()
         try:
-            earlier = await self._earlier_answer(services, mark)
-            return await self._handle(services, mark, handle) if earlier is None else earlier
+            earlier = await self._earlier_response(services, key_command)
+            return await self._handle(services, key_command, handle) if earlier is None else earlier
         finally:
             self._running.pop(key).set()
 
     async def _handle(
-        self, services: Services, mark: SubmitJobs, handle: Callable[[], Awaitable[web.Response]]
+        self,
+        services: Services,
+        key_command: SubmitJobs,
+        handle: Callable[[], Awaitable[web.Response]],
     ) -> web.Response:
-        key = mark.request_key
-        outcome = _Answer(mark.fingerprint, services.clock.now_ms() + mark.request_ttl_ms)
-        pending = IdempotencyRecord(mark)
+        key = key_command.request_key
+        outcome = _CachedResponse(
+            key_command.fingerprint, services.clock.now_ms() + key_command.request_ttl_ms
+        )
+        pending = IdempotencyRecord(key_command)
         token = IDEMPOTENCY_RECORD.set(pending)
         try:
-            answer = await handle()
+            response = await handle()
             if pending.command is not None:
                 # Record the key although nothing changed, so a repeat cannot act on later state.
                 await services.proposer.propose(SubmitJobs([]))
         except BaseException as error:
             if pending.command is None:
-                self._keep(key, outcome._replace(status=REFUSED if _is_refusal(error) else UNKNOWN))
+                self._store(
+                    key, outcome._replace(status=REFUSED if _is_refusal(error) else UNKNOWN)
+                )
             raise
         else:
-            text = answer.body if isinstance(answer.body, bytes) else b""
-            headers = tuple(answer.headers.items())
-            self._keep(key, outcome._replace(status=answer.status, headers=headers, body=text))
-            return answer
+            response_body = response.body if isinstance(response.body, bytes) else b""
+            headers = tuple(response.headers.items())
+            self._store(
+                key, outcome._replace(status=response.status, headers=headers, body=response_body)
+            )
+            return response
         finally:
             pending.command = None
             IDEMPOTENCY_RECORD.reset(token)
 
-    async def _earlier_answer(self, services: Services, mark: SubmitJobs) -> web.Response | None:
+    async def _earlier_response(
+        self, services: Services, key_command: SubmitJobs
+    ) -> web.Response | None:
         """Returns the response to repeat, or None if the request should be handled. Raises
         ProblemError if the request was already applied and its response is gone."""
-        kept = self._by_key.get(mark.request_key)
-        if kept is not None and kept.expires_ms > services.clock.now_ms():
-            if kept.fingerprint != mark.fingerprint:
+        cached = self._by_key.get(key_command.request_key)
+        if cached is not None and cached.expires_ms > services.clock.now_ms():
+            if cached.fingerprint != key_command.fingerprint:
                 raise refusal(Rejected.KEY_MISMATCH)
-            if kept.status == REFUSED:
+            if cached.status == REFUSED:
                 return None
-            if kept.status != UNKNOWN:
-                headers = dict(kept.headers) | REPLAYED
-                return web.Response(status=kept.status, headers=headers, body=kept.body)
+            if cached.status != UNKNOWN:
+                headers = dict(cached.headers) | REPLAYED
+                return web.Response(status=cached.status, headers=headers, body=cached.body)
             # The earlier entry may still be on its way. It is settled once a later one is applied.
             await services.proposer.propose(SubmitJobs([]))
-        recorded = find_request(services.raft.state, mark)
+        recorded = find_request(services.raft.state, key_command)
         if isinstance(recorded, Rejected):
             raise refusal(recorded)
         if recorded is not None:
@@ -136,16 +147,16 @@ class Answers:
             )
         return None
 
-    def _keep(self, key: str, answer: _Answer) -> None:
-        self._forget(key)
-        self._by_key[key] = answer
-        self._bytes += ENTRY_BYTES + len(answer.body)
-        while self._bytes > ANSWERS_BYTES_MAX:
-            self._forget(next(iter(self._by_key)))
+    def _store(self, key: str, response: _CachedResponse) -> None:
+        self._evict(key)
+        self._by_key[key] = response
+        self._bytes += ENTRY_BYTES + len(response.body)
+        while self._bytes > CACHE_BYTES_MAX:
+            self._evict(next(iter(self._by_key)))
 
-    def _forget(self, key: str) -> None:
-        if (answer := self._by_key.pop(key, None)) is not None:
-            self._bytes -= ENTRY_BYTES + len(answer.body)
+    def _evict(self, key: str) -> None:
+        if (response := self._by_key.pop(key, None)) is not None:
+            self._bytes -= ENTRY_BYTES + len(response.body)
 
 
 def _is_refusal(error: BaseException) -> bool:

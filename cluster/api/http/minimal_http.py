@@ -25,7 +25,7 @@ HEAD_BYTES_MAX = 1_024
 HEAD_END = b"\r\n\r\n"
 BEARER = "Bearer "
 
-_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}):[ \t]*([\x21-\x7e][\x20-\x7e\t]*)?")
+_HEADER_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}):[ \t]*([\x21-\x7e][\x20-\x7e\t]*)?")
 # The accepted values of significant headers. Any other value goes to aiohttp's parser.
 _ALLOWED_VALUES = {
     b"content-type": re.compile(rb"application/json(?:;[ ]?charset=utf-8)?", re.IGNORECASE),
@@ -35,7 +35,7 @@ _ALLOWED_VALUES = {
     b"authorization": re.compile(rb"Bearer qrt_[0-9a-f_]{1,128}"),
 }
 # None of these changes what a POST does.
-_IGNORED = frozenset(
+_IGNORED_HEADERS = frozenset(
     (b"host", b"user-agent", b"accept", b"accept-encoding", b"accept-language", b"cache-control",
      b"pragma", b"x-request-id", b"x-real-ip", b"x-forwarded-for", b"x-forwarded-host",
      b"x-forwarded-proto", b"via",
@@ -46,7 +46,7 @@ _IGNORED = frozenset(
      b"sec-fetch-mode")  # node's fetch sends it; a browser sends Origin as well
 )  # fmt: skip
 # With these headers, Content-Length does not tell where the request ends.
-_UNBOUNDED = frozenset((b"transfer-encoding", b"upgrade", b"expect"))
+_FRAMING_HEADERS = frozenset((b"transfer-encoding", b"upgrade", b"expect"))
 JOBS_PATH, BATCH_PATH = "/v1/jobs", "/v1/jobs/batch"
 _PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (JOBS_PATH, BATCH_PATH)}
 # These differ from request to request. They are cut out, so that the rest of a client's heads is
@@ -93,14 +93,19 @@ def parse_submission_head(head: bytes) -> SubmissionHead | None:
     if len(parts) == 7:
         first, key, length, second, other_key, other_length, third = parts
         key, length = key or other_key, length or other_length
-        found = _parse_constant_part(first + second + third)
-        if found is None or key is None or length is None or found[2] != BATCH_PATH:
+        constant_fields = _parse_constant_part(first + second + third)
+        if (
+            constant_fields is None
+            or key is None
+            or length is None
+            or constant_fields[2] != BATCH_PATH
+        ):
             return None
-        return SubmissionHead(int(length), *found, key.decode())
+        return SubmissionHead(int(length), *constant_fields, key.decode())
     if len(parts) != 4 or parts[2] is None:
         return None
-    found = _parse_constant_part(parts[0] + parts[3])
-    return None if found is None else SubmissionHead(int(parts[2]), *found)
+    constant_fields = _parse_constant_part(parts[0] + parts[3])
+    return None if constant_fields is None else SubmissionHead(int(parts[2]), *constant_fields)
 
 
 def parse_wait_head(head: bytes) -> WaitRequest | None:
@@ -108,27 +113,27 @@ def parse_wait_head(head: bytes) -> WaitRequest | None:
     line = _wait_line(head)
     if line is None:
         return None
-    seconds, found = float(line[2] or 0), _parse_headers(head[line.end() :])
-    if found is None or seconds > WAIT_SECONDS_MAX:
+    seconds, headers = float(line[2] or 0), _parse_headers(head[line.end() :])
+    if headers is None or seconds > WAIT_SECONDS_MAX:
         return None
-    return WaitRequest(int(line[1]), seconds, found[0], found[1])
+    return WaitRequest(int(line[1]), seconds, headers[0], headers[1])
 
 
 @lru_cache(maxsize=512)
 def _parse_constant_part(head: bytes) -> tuple[str, str, str, bool, int] | None:
     """Parses the parts of a head that do not vary: the `SubmissionHead` fields from host to
     key_ttl_s."""
-    first, _, lines = head.partition(b"\r\n")
-    path = _PATHS.get(first)
-    found = None if path is None else _parse_headers(lines)
-    return None if path is None or found is None else (*found[:2], path, *found[2:])
+    request_line, _, lines = head.partition(b"\r\n")
+    path = _PATHS.get(request_line)
+    headers = None if path is None else _parse_headers(lines)
+    return None if path is None or headers is None else (*headers[:2], path, *headers[2:])
 
 
 @lru_cache(maxsize=512)
 def _parse_headers(lines: bytes) -> tuple[str, str, bool, int] | None:
     """Returns the host, the API key, whether a minimal answer is preferred, and
     `SubmissionHead.key_ttl_s`."""
-    fields = _fields(lines.split(b"\r\n"))
+    fields = _header_fields(lines.split(b"\r\n"))
     if fields is None or b"host" not in fields:
         return None
     credential = fields.get(b"authorization", b"").decode("ascii").removeprefix(BEARER)
@@ -141,26 +146,26 @@ def body_length(head: bytes) -> int | None:
     """Returns the body length of any request, or None if only aiohttp's parser can tell."""
     length = b"0"
     for line in head.split(b"\r\n")[1:]:
-        match = _LINE.fullmatch(line)
+        match = _HEADER_LINE.fullmatch(line)
         name = match[1].lower() if match is not None else b"upgrade"
-        if name in _UNBOUNDED or (name == b"content-length" and length != b"0"):
+        if name in _FRAMING_HEADERS or (name == b"content-length" and length != b"0"):
             return None
         if match is not None and name == b"content-length":
             length = match[2] or b""
     return int(length) if length.isdigit() else None
 
 
-def _fields(lines: list[bytes]) -> dict[bytes, bytes] | None:
+def _header_fields(lines: list[bytes]) -> dict[bytes, bytes] | None:
     """Returns all headers by name, or None if a header is not plain or occurs twice."""
     fields: dict[bytes, bytes] = {}
     for line in lines:
-        match = _LINE.fullmatch(line)
+        match = _HEADER_LINE.fullmatch(line)
         if match is None:
             return None
         name, value = match[1].lower(), (match[2] or b"").rstrip(b" \t")
         allowed = _ALLOWED_VALUES.get(name)
         if name in fields or (
-            name not in _IGNORED if allowed is None else not allowed.fullmatch(value)
+            name not in _IGNORED_HEADERS if allowed is None else not allowed.fullmatch(value)
         ):
             return None
         fields[name] = value

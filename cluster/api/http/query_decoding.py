@@ -27,22 +27,22 @@ _LOST_PLUS = re.compile(r"(:\d\d(?:\.\d+)?) (?=\d\d:?\d\d(?:\[|\Z))")
 
 def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
     """Returns the parameters as a struct. Raises ProblemError."""
-    readers = _readers(kind)  # type: ignore[arg-type]  # classes do have a hash
+    parsers = _field_parsers(kind)  # type: ignore[arg-type]  # classes do have a hash
     values: dict[str, object] = dict(query)
-    lists = values.keys() & _lists(kind)  # type: ignore[arg-type]  # classes do have a hash
-    for name in lists:
+    list_fields = values.keys() & _list_fields(kind)  # type: ignore[arg-type]  # classes do have a hash
+    for name in list_fields:
         values[name] = query.getall(name)
     if len(values) < len(query):  # Otherwise only the first of several values would count.
         for name, value in query.items():
-            if name not in lists and value != values[name]:
+            if name not in list_fields and value != values[name]:
                 raise _invalid_parameter(
                     "this query parameter is given with two values, and takes one: give it only "
                     "once",
                     f"/{name}",
                 )
-    for name in values.keys() & readers:
+    for name in values.keys() & parsers:
         try:
-            values[name] = readers[name](query[name])
+            values[name] = parsers[name](query[name])
         except ValueError as error:
             raise _invalid_parameter(str(error), f"/{name}") from None
     try:
@@ -52,11 +52,11 @@ def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
         raise _invalid_parameter(text, pointer) from None
 
 
-def check_places(found: Mapping[str, str], kinds: Mapping[str, Any]) -> None:
+def check_path_parameters(values: Mapping[str, str], types: Mapping[str, Any]) -> None:
     """Raises ProblemError if a path parameter does not match its type."""
-    for name, kind in kinds.items():
+    for name, kind in types.items():
         try:
-            msgspec.convert(found[name], kind)
+            msgspec.convert(values[name], kind)
         except msgspec.ValidationError as error:
             _, text = pointer_of(error, kind)
             raise ProblemError(
@@ -69,11 +69,11 @@ def _invalid_parameter(text: str, pointer: str) -> ProblemError:
 
 
 @cache
-def _lists(kind: type) -> frozenset[str]:
+def _list_fields(kind: type) -> frozenset[str]:
     """Returns the fields that may be given several times."""
     fields = inspect.type_info(kind).fields  # type: ignore[attr-defined]
-    plain = {f.encode_name: f.type for f in fields}
-    return frozenset(name for name, each in plain.items() if _is_list(each))
+    field_types = {f.encode_name: f.type for f in fields}
+    return frozenset(name for name, each in field_types.items() if _is_list(each))
 
 
 def _is_list(kind: Any) -> bool:
@@ -83,19 +83,19 @@ def _is_list(kind: Any) -> bool:
 
 
 @cache
-def _readers(kind: type) -> dict[str, Callable[[str], object]]:
+def _field_parsers(kind: type) -> dict[str, Callable[[str], object]]:
     """Returns custom parsers for fields that msgspec would misread, such as `2027` as Unix time."""
     fields = inspect.type_info(kind).fields  # type: ignore[attr-defined]
-    found = {field.encode_name: _reader(field.type) for field in fields}
+    found = {field.encode_name: _parser_for(field.type) for field in fields}
     return {name: reader for name, reader in found.items() if reader is not None}
 
 
-def _reader(kind: Any) -> Callable[[str], object] | None:
+def _parser_for(kind: Any) -> Callable[[str], object] | None:
     match kind:
         case inspect.Metadata():
-            return _reader(kind.type)
+            return _parser_for(kind.type)
         case inspect.UnionType():
-            return next(filter(None, map(_reader, kind.types)), None)
+            return next(filter(None, map(_parser_for, kind.types)), None)
         case inspect.DateTimeType():
             return _timestamp
         case inspect.BoolType():

@@ -22,7 +22,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.errors import ProblemError, require_rules
 from cluster.api.msgpack_to_json import CHUNK_BYTES, to_json
 from cluster.clock import Clock
-from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.base.yielding_generators import Steps, run_to_end
 from cluster.settings.file_env_and_flags import did_you_mean
 from quorate.wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_half
 from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
@@ -33,13 +33,13 @@ T = TypeVar("T")
 MSGPACK_TYPES = ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack")
 NDJSON_TYPES = ("application/x-ndjson", "application/ndjson", "application/jsonl")
 
-_AT = re.compile(r" - at `(?:key` in `)?(?P<path>\$[^`]*)`$")
+_ERROR_PATH = re.compile(r" - at `(?:key` in `)?(?P<path>\$[^`]*)`$")
 _CHARSET = re.compile(r";\s*charset\s*=\s*\"?([\w-]+)", re.IGNORECASE)
-_STEP = re.compile(r"\.([^.\[\]]+)|\[(\d+|\.\.\.)\]")
-_NAMED = re.compile(r"(?:unknown field|missing required field) `(?P<field>.*)`$", re.DOTALL)
+_PATH_SEGMENT = re.compile(r"\.([^.\[\]]+)|\[(\d+|\.\.\.)\]")
+_FIELD_ERROR = re.compile(r"(?:unknown field|missing required field) `(?P<field>.*)`$", re.DOTALL)
 
-_POINTED = re.compile(r"Expected `.*\bint\b.*`, got `float`$")
-_BOUND = re.compile(r"Expected `(\w+)` (of length )?([<>])(=? \S+)$")
+_FLOAT_FOR_INT = re.compile(r"Expected `.*\bint\b.*`, got `float`$")
+_BOUND_ERROR = re.compile(r"Expected `(\w+)` (of length )?([<>])(=? \S+)$")
 _BOUND_WORDS = {  # the subject, and the fault for a maximum and for a minimum
     "int": ("this number", "is too large", "is too small"),
     "float": ("this number", "is too large", "is too small"),
@@ -64,9 +64,9 @@ def media_type(content_type: str | None) -> str:
     return (content_type or "").partition(";")[0].strip().lower()
 
 
-def escape(step: str) -> str:
+def escape(segment: str) -> str:
     """Escapes one segment of a JSON pointer (RFC 6901)."""
-    return step.replace("~", "~0").replace("/", "~1")
+    return segment.replace("~", "~0").replace("/", "~1")
 
 
 def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, str]:
@@ -76,37 +76,37 @@ def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, s
     msgspec appends the path (``- at `$.a[0].b` ``). For an unknown or missing field it names only
     the parent, so the field's own name is added here.
     """
-    text, steps = _split_error(error)
-    named = _NAMED.search(text)
+    text, segments = _split_error(error)
+    named = _FIELD_ERROR.search(text)
     if named is not None:
-        steps.append(named["field"])
+        segments.append(named["field"])
         text = text.replace("Object contains unknown field", "there is no field")
         if kind is not None and text.startswith("there is no field"):
-            text += similar_field(kind, tuple(steps))
+            text += similar_field(kind, tuple(segments))
         text = text.replace("Object missing required field", "this field is required:")
-    elif (bound := _BOUND.match(text)) and bound[1] in _BOUND_WORDS:
+    elif (bound := _BOUND_ERROR.match(text)) and bound[1] in _BOUND_WORDS:
         subject, above, below = _BOUND_WORDS[bound[1]]
         fault = above if bound[3] == "<" else below
         verb = "have a length" if bound[2] else "be"
         text = f"{subject} {fault}: it must {verb} {bound[3]}{bound[4]}"
     elif kind is not None and text.startswith("Invalid enum value"):
-        text += f": write one of {choices(kind, tuple(steps))}"
+        text += f": write one of {choices(kind, tuple(segments))}"
     elif kind is not None and text.startswith("Expected `object"):
-        text += parts_of(kind, tuple(steps))
+        text += fields_hint(kind, tuple(segments))
     elif "RFC3339" in text:
         text += ": write one like 2030-01-01T10:00:00+01:00, without the zone's name"
     elif kind is not None and "matching regex" in text:
-        text = f"this value does not have the required format: {rule(kind, tuple(steps))}"
-    return _pointer(steps), text
+        text = f"this value does not have the required format: {rule(kind, tuple(segments))}"
+    return _pointer(segments), text
 
 
 def _split_error(error: msgspec.ValidationError) -> tuple[str, list[str]]:
     """Splits a validation error into its message and its path segments."""
     text = _shortened(str(error))
-    match = _AT.search(text)
+    match = _ERROR_PATH.search(text)
     if match is None:
         return text, []
-    return text[: match.start()], [a or b for a, b in _STEP.findall(match["path"])]
+    return text[: match.start()], [a or b for a, b in _PATH_SEGMENT.findall(match["path"])]
 
 
 def _shortened(text: str) -> str:
@@ -125,75 +125,75 @@ def decode_with_integral_floats(
     field. Payloads are not changed. Raises msgspec.ValidationError, or another DecodeError if the
     text later turns out not to be JSON.
     """
-    sent, raw = raw, raw.strip()
+    original, raw = raw, raw.strip()
     try:
         for _ in range(max(FLOAT_FIXES_MIN, FLOAT_FIX_BYTES_MAX // max(len(raw), 1_000))):
-            text, steps = _split_error(error)
-            if not _POINTED.match(text):
+            text, segments = _split_error(error)
+            if not _FLOAT_FOR_INT.match(text):
                 break
-            fixed = _without_point(raw, steps)
+            fixed = _without_decimal_point(raw, segments)
             if fixed == raw:
                 break
             raw = fixed
             try:
                 return decode(raw)
-            except msgspec.ValidationError as another:
-                error = another
+            except msgspec.ValidationError as next_error:
+                error = next_error
         raise error
     except msgspec.ValidationError:
         raise
     except msgspec.DecodeError:
-        msgspec.json.decode(sent)  # reports the error's position in the original body
+        msgspec.json.decode(original)  # reports the error's position in the original body
         raise
     finally:
         del error  # breaks a reference cycle that would keep the body in memory
 
 
-def _without_point(raw: bytes, steps: Sequence[str]) -> bytes:
-    """Rewrites `3.0` as `3` at the path `steps`. The path applies to every item of a list, and the
-    segment "..." applies to every value of a mapping."""
-    if not steps:
+def _without_decimal_point(raw: bytes, segments: Sequence[str]) -> bytes:
+    """Rewrites `3.0` as `3` at the path `segments`. The path applies to every item of a list, and
+    the segment "..." applies to every value of a mapping."""
+    if not segments:
         value = float(raw) if _NUMBER.fullmatch(raw) else 0.5
         return b"%d" % int(value) if value.is_integer() else raw
-    step, *rest = steps
+    segment, *rest = segments
     if raw.startswith(b"["):
         items = [bytes(item) for item in _list_of(raw)]
-        fixed = [_without_point(item, rest) for item in items]
+        fixed = [_without_decimal_point(item, rest) for item in items]
         return raw if fixed == items else encode_json([Raw(item) for item in fixed])
     fields = _fields_of(raw) if raw.startswith(b"{") else {}
-    names = list(fields) if step == "..." else [step] if step in fields else []
+    names = list(fields) if segment == "..." else [segment] if segment in fields else []
     before = {name: bytes(fields[name]) for name in names}
-    after = {name: _without_point(text, rest) for name, text in before.items()}
+    after = {name: _without_decimal_point(text, rest) for name, text in before.items()}
     if after == before:
         return raw
     return encode_json(fields | {name: Raw(text) for name, text in after.items()})
 
 
-def _pointer(steps: Iterable[str]) -> str:
-    return "".join("/" + escape(step) for step in steps)
+def _pointer(segments: Iterable[str]) -> str:
+    return "".join("/" + escape(segment) for segment in segments)
 
 
-def invalid(error: msgspec.ValidationError, kind: Any = None) -> ProblemError:
+def validation_problem(error: msgspec.ValidationError, kind: Any = None) -> ProblemError:
     pointer, text = pointer_of(error, kind)
     return ProblemError("validation", text, pointer=pointer)
 
 
 def explain_read_only_fields(
-    problem: ProblemError, raw: bytes, kind: Any, answer: Any
+    problem: ProblemError, raw: bytes, kind: Any, response_type: Any
 ) -> ProblemError:
     """Improves the error for a client that sent a GET response back as an update. The new error
     lists all read-only fields at once, instead of one per attempt."""
     if "there is no field" not in problem.detail or len(raw) > CHUNK_BYTES:
         return problem
     with suppress(msgspec.DecodeError, ProblemError):
-        names = response_only_fields(kind, answer, _fields_of(as_utf8(raw, None)))
+        names = response_only_fields(kind, response_type, _fields_of(as_utf8(raw, None)))
         if problem.pointer in [_pointer([name]) for name in names]:
             message = f"leave out these read-only fields: {', '.join(names)}"
             return ProblemError(problem.code, message, pointer=problem.pointer)
     return problem
 
 
-def unreadable(error: msgspec.DecodeError, raw: bytes) -> ProblemError:
+def invalid_json_problem(error: msgspec.DecodeError, raw: bytes) -> ProblemError:
     """Builds the error for a body that is not valid JSON."""
     start = raw.lstrip()[:START_BYTES].decode(errors="replace")
     if not start:
@@ -202,10 +202,10 @@ def unreadable(error: msgspec.DecodeError, raw: bytes) -> ProblemError:
         return ProblemError(
             "invalid_json", f"the body is not JSON, because it begins with {start!r}: send JSON"
         )
-    steps = find_half(raw)
-    if steps is None:
+    segments = find_half(raw)
+    if segments is None:
         return ProblemError("invalid_json", str(error))
-    return ProblemError("invalid_json", HALF_CHARACTER, pointer=_pointer(steps))
+    return ProblemError("invalid_json", HALF_CHARACTER, pointer=_pointer(segments))
 
 
 def as_utf8(raw: bytes, content_type: str | None) -> bytes:
@@ -229,11 +229,11 @@ class BodyDecoder(Generic[T]):
     """Decodes request bodies into one type and checks that type's validation rules. Raises
     ProblemError with the code invalid_json or validation."""
 
-    def __init__(self, kind: type[T], optional: bool, becomes: Any = None) -> None:
-        """Sets up the decoder. `becomes` is the type that defines the fields, if `kind` itself does
-        not."""
+    def __init__(self, kind: type[T], optional: bool, fields_type: Any = None) -> None:
+        """Sets up the decoder. `fields_type` is the type that defines the fields, if `kind` itself
+        does not."""
         self._kind = kind
-        self._becomes: Any = becomes or kind
+        self._fields_type: Any = fields_type or kind
         self._decode = msgspec.json.Decoder(kind).decode
         self._optional = optional
         self._has_rules = hasattr(kind, "RULES")
@@ -249,21 +249,21 @@ class BodyDecoder(Generic[T]):
         else:
             raw = as_utf8(raw, content_type)
         if len(raw) > ITEMS_AT_ONCE:
-            await slices.run(self._count(raw))
+            await slices.run(self._check_item_counts(raw))
         if self._has_slow_rules:
             return await asyncio.to_thread(self.decode_json, raw)
         body = self.decode_json(raw)
         await asyncio.sleep(0)  # Yield, because handling such a large body is slow too.
         return body
 
-    def _count(self, raw: bytes) -> Steps[None]:
+    def _check_item_counts(self, raw: bytes) -> Steps[None]:
         """Rejects a body with too many items before the decoder allocates them all."""
-        most = most_items(self._becomes)
-        if not most or raw.count(b",") < ITEMS_AT_ONCE:
+        max_items = max_items_by_field(self._fields_type)
+        if not max_items or raw.count(b",") < ITEMS_AT_ONCE:
             return
-        name = yield from crowded_field(raw, most)
+        name = yield from field_over_limit(raw, max_items)
         if name:
-            message = f"this field takes at most {most[name]:,} items"
+            message = f"this field takes at most {max_items[name]:,} items"
             raise ProblemError("validation", message, pointer=_pointer([name]))
         if name is not None:
             message = f"a request has at most {FIELDS_MAX:,} fields"
@@ -275,18 +275,18 @@ class BodyDecoder(Generic[T]):
                 raise ProblemError("invalid_json", "the body is empty")
             raw = b"{}"
         elif content_type is not None and media_type(content_type) in MSGPACK_TYPES:
-            raw = at_once(to_json(raw))
+            raw = run_to_end(to_json(raw))
         else:
             raw = as_utf8(raw, content_type)
         return self.decode_json(raw)
 
     def decode_json(self, raw: bytes) -> T:
-        body = self._typed(raw)
+        body = self._decode_typed(raw)
         if self._has_rules:
             require_rules(body)
         return body
 
-    def _typed(self, raw: bytes) -> T:
+    def _decode_typed(self, raw: bytes) -> T:
         try:
             if is_too_deep(raw, BODY_NESTED_MAX):
                 raise RecursionError
@@ -295,9 +295,9 @@ class BodyDecoder(Generic[T]):
             except msgspec.ValidationError as error:
                 return decode_with_integral_floats(self._decode, raw, error)
         except msgspec.ValidationError as final:
-            raise self._with_hint(invalid(final, self._kind), raw) from None
+            raise self._with_hint(validation_problem(final, self._kind), raw) from None
         except msgspec.DecodeError as error:
-            raise self._with_hint(unreadable(error, raw), raw) from None
+            raise self._with_hint(invalid_json_problem(error, raw), raw) from None
         except RecursionError:
             raise ProblemError("validation", "the body is nested too deeply", pointer="") from None
 
@@ -310,11 +310,13 @@ class BodyDecoder(Generic[T]):
                 "it with JSON.stringify"
             )
             return ProblemError("invalid_json", message)
-        many = getattr(self._kind, "TAKES_MANY", "")
+        batch_hint = getattr(self._kind, "TAKES_MANY", "")
         is_list = problem.pointer == "" and raw.lstrip()[:1] == b"["
-        if not many or not (is_list or "trailing characters" in problem.detail):
+        if not batch_hint or not (is_list or "trailing characters" in problem.detail):
             return problem
-        return ProblemError(problem.code, f"{problem.detail}: {many}", pointer=problem.pointer)
+        return ProblemError(
+            problem.code, f"{problem.detail}: {batch_hint}", pointer=problem.pointer
+        )
 
 
 # -- validation hints ------------------------------------------------------------------------------
@@ -324,7 +326,7 @@ class BodyDecoder(Generic[T]):
 # It is used only for invalid or very large requests. Results are cached, because a batch may repeat
 # one mistake ten thousand times. `steps` is always the path to a value in the request.
 
-PARTS_MAX = 6  # the most fields of an object that a hint lists
+HINT_FIELDS_MAX = 6  # the most fields of an object that a hint lists
 WORD_CHARACTERS_MAX = 32  # Longer names resemble no field and are slow to compare.
 
 # Option names from other job queues (lower case, without `_`), mapped to our fields. The first
@@ -350,23 +352,23 @@ FOREIGN_NAMES = {
     "task": ("name",),
     "tz": ("timezone",),
 }
-FIRST = " It does not count the first attempt."
-REMARKS = {"attempts": FIRST, "maxattempts": FIRST}
+FIRST_ATTEMPT_REMARK = " It does not count the first attempt."
+REMARKS = {"attempts": FIRST_ATTEMPT_REMARK, "maxattempts": FIRST_ATTEMPT_REMARK}
 
 
 @functools.lru_cache(maxsize=256)
-def choices(kind: Any, steps: tuple[str, ...]) -> str:
+def choices(kind: Any, segments: tuple[str, ...]) -> str:
     """Returns the allowed values at this path, as text."""
     texts: list[str] = []
-    for place in _schemas_at(kind, steps):
-        texts.extend(text for text in place.get("enum", ()) if text)
-        if "maximum" in place:
-            texts.append(f"{place['minimum']} to {place['maximum']}")
+    for schema in _schemas_at(kind, segments):
+        texts.extend(text for text in schema.get("enum", ()) if text)
+        if "maximum" in schema:
+            texts.append(f"{schema['minimum']} to {schema['maximum']}")
     return ", ".join(texts)
 
 
 @functools.cache
-def most_items(kind: Any) -> Mapping[str, int]:
+def max_items_by_field(kind: Any) -> Mapping[str, int]:
     """Returns the maximum number of items for each field of `kind` that has such a limit."""
     found, info = dict[str, int](), msgspec.inspect.type_info(kind)
     for field in info.fields if isinstance(info, msgspec.inspect.StructType) else ():
@@ -374,89 +376,95 @@ def most_items(kind: Any) -> Mapping[str, int]:
         for each in (
             field_type.types if isinstance(field_type, msgspec.inspect.UnionType) else (field_type,)
         ):
-            most = getattr(each, "max_length", None)
-            if most is not None and not isinstance(each, msgspec.inspect.StrType):
-                found[field.encode_name] = most
+            max_items = getattr(each, "max_length", None)
+            if max_items is not None and not isinstance(each, msgspec.inspect.StrType):
+                found[field.encode_name] = max_items
     return found
 
 
 @functools.lru_cache(maxsize=256)
-def rule(kind: Any, steps: tuple[str, ...]) -> str:
+def rule(kind: Any, segments: tuple[str, ...]) -> str:
     """Returns the description of the pattern that the value at this path must match."""
     return " ".join(
         each.get("description", each["pattern"])
-        for place in _schemas_at(kind, steps)
-        for each in (place, place.get("propertyNames", {}))
+        for schema in _schemas_at(kind, segments)
+        for each in (schema, schema.get("propertyNames", {}))
         if "pattern" in each
     )
 
 
-def similar_field(kind: Any, steps: tuple[str, ...]) -> str:
+def similar_field(kind: Any, segments: tuple[str, ...]) -> str:
     """Returns a `: did you mean ...?` hint for an unknown field, or "" if nothing is similar."""
     # The length is checked first, so that the cache never holds huge names.
-    return "" if len(steps[-1]) > WORD_CHARACTERS_MAX else _similar_field(kind, steps)
+    return "" if len(segments[-1]) > WORD_CHARACTERS_MAX else _similar_field(kind, segments)
 
 
-def parts_of(kind: Any, steps: tuple[str, ...]) -> str:
+def fields_hint(kind: Any, segments: tuple[str, ...]) -> str:
     """Returns a hint that lists the fields of the object at this path, or "" if it has many."""
-    names = _fields(kind, steps)
-    return f": write one with {', '.join(names)}" if 0 < len(names) <= PARTS_MAX else ""
+    names = _fields(kind, segments)
+    return f": write one with {', '.join(names)}" if 0 < len(names) <= HINT_FIELDS_MAX else ""
 
 
-def response_only_fields(kind: Any, answer: Any, names: Container[str]) -> list[str]:
+def response_only_fields(kind: Any, response_type: Any, names: Container[str]) -> list[str]:
     """Returns those of `names` that are fields of the response type but not of the request type."""
-    taken = _fields(kind, ())
-    return [name for name in _fields(answer, ()) if name in names and name not in taken]
+    request_fields = _fields(kind, ())
+    return [
+        name for name in _fields(response_type, ()) if name in names and name not in request_fields
+    ]
 
 
 @functools.lru_cache(maxsize=256)
-def _similar_field(kind: Any, steps: tuple[str, ...]) -> str:
-    *parents, name = steps
+def _similar_field(kind: Any, segments: tuple[str, ...]) -> str:
+    *parents, name = segments
     fields = _fields(kind, tuple(parents))
     word = name.lower()
     normalised = word.replace("_", "")
-    meant = [field for field in FOREIGN_NAMES.get(normalised, ()) if field in fields]
-    meant += [field for field in fields if field.startswith(f"{word}_")]  # delay: delay_seconds
-    if meant:
-        return f": did you mean {meant[0]}?{REMARKS.get(normalised, '')}"
+    suggestions = [field for field in FOREIGN_NAMES.get(normalised, ()) if field in fields]
+    suggestions += [
+        field for field in fields if field.startswith(f"{word}_")
+    ]  # delay: delay_seconds
+    if suggestions:
+        return f": did you mean {suggestions[0]}?{REMARKS.get(normalised, '')}"
     return did_you_mean(word, fields)
 
 
 @functools.lru_cache(maxsize=64)
-def _fields(kind: Any, steps: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(name for place in _schemas_at(kind, steps) for name in place.get("properties", ()))
+def _fields(kind: Any, segments: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(
+        name for schema in _schemas_at(kind, segments) for name in schema.get("properties", ())
+    )
 
 
-def _schemas_at(kind: Any, steps: Iterable[str]) -> list[dict[str, Any]]:
+def _schemas_at(kind: Any, segments: Iterable[str]) -> list[dict[str, Any]]:
     """Returns the schemas at this path. A union has several."""
-    roots, parts = msgspec.json.schema_components((kind,), ref_template="{name}")
-    places = _expand_references(roots, parts)
-    for step in steps:
-        places = _expand_references(
-            [inner for place in places for inner in _child_schemas(place, step)], parts
+    roots, components = msgspec.json.schema_components((kind,), ref_template="{name}")
+    expanded = _expand_references(roots, components)
+    for segment in segments:
+        expanded = _expand_references(
+            [inner for schema in expanded for inner in _child_schemas(schema, segment)], components
         )
-    return places
+    return expanded
 
 
 def _expand_references(
-    schemas: Iterable[dict[str, Any]], parts: dict[str, Any]
+    schemas: Iterable[dict[str, Any]], components: dict[str, Any]
 ) -> list[dict[str, Any]]:
     """Returns the schemas together with the targets of their `$ref` and `anyOf`."""
-    places = list(schemas)
-    for place in places:  # The list grows during the loop.
-        if "$ref" in place:
-            places.append(parts[place["$ref"]])
-        places.extend(place.get("anyOf", ()))
-    return places
+    expanded = list(schemas)
+    for schema in expanded:  # The list grows during the loop.
+        if "$ref" in schema:
+            expanded.append(components[schema["$ref"]])
+        expanded.extend(schema.get("anyOf", ()))
+    return expanded
 
 
-def _child_schemas(place: dict[str, Any], step: str) -> Iterator[dict[str, Any]]:
-    if step in place.get("properties", {}):
-        yield place["properties"][step]
-    elif isinstance(place.get("additionalProperties"), dict):  # any name, as in `metadata`
-        yield place["additionalProperties"]
-    elif isinstance(place.get("items"), dict):
-        yield place["items"]
+def _child_schemas(schema: dict[str, Any], segment: str) -> Iterator[dict[str, Any]]:
+    if segment in schema.get("properties", {}):
+        yield schema["properties"][segment]
+    elif isinstance(schema.get("additionalProperties"), dict):  # any name, as in `metadata`
+        yield schema["additionalProperties"]
+    elif isinstance(schema.get("items"), dict):
+        yield schema["items"]
 
 
 # -- item count ------------------------------------------------------------------------------------
@@ -471,43 +479,43 @@ FIELDS_MAX = 1_000  # per request; the largest request type has about fifty
 MARKS_AT_ONCE, BYTES_AT_ONCE = 4_096, 512 << 10  # work between yields
 HEAD_BYTES = 64 * 1024  # the sample from which the item size is estimated
 # The usual separators between two objects in a JSON list.
-BETWEEN = (b"},{", b"}, {", b"},\n", b"},\r")
+OBJECT_SEPARATORS = (b"},{", b"}, {", b"},\n", b"},\r")
 # These match up to the next punctuation mark or the end of a string, in bounded steps.
 _MARK = re.compile(rb'[^"\[\]{},]{0,16384}+(["\[\]{},]?)')
 _TEXT = re.compile(rb'[^"\\]{0,16384}+(?:\\.[^"\\]{0,99}+){0,16}+("?)', re.DOTALL)
 _decode_text = msgspec.json.Decoder(str).decode
 
 
-def has_far_more(raw: bytes, maximum: int) -> Generator[None, None, bool]:
+def has_far_more_items(raw: bytes, maximum: int) -> Generator[None, None, bool]:
     """Returns whether the list is so far above `maximum` items that decoding it would be slow. For
     an ordinary body, only its beginning is scanned."""
-    head, parts = raw[:HEAD_BYTES], len(raw) / HEAD_BYTES
-    if parts < 2 or sum(map(head.count, BETWEEN)) * parts < 2 * maximum:
+    head, scale = raw[:HEAD_BYTES], len(raw) / HEAD_BYTES
+    if scale < 2 or sum(map(head.count, OBJECT_SEPARATORS)) * scale < 2 * maximum:
         return False  # Most bodies have no nested lists of objects.
-    return (yield from has_more(head, int(2 * maximum / parts))) and (
-        yield from has_more(raw, maximum)
+    return (yield from has_more_items(head, int(2 * maximum / scale))) and (
+        yield from has_more_items(raw, maximum)
     )
 
 
-def has_more(raw: bytes, maximum: int) -> Generator[None, None, bool]:
+def has_more_items(raw: bytes, maximum: int) -> Generator[None, None, bool]:
     """Returns whether the top-level list, or a list in the top-level object, has more than
     `maximum` items. Stops scanning as soon as it knows."""
     if raw.count(b",") < maximum:
         return False
-    commas, inside = 0, 1 if raw[:HEAD_BYTES].lstrip()[:1] == b"[" else 2
+    commas, item_depth = 0, 1 if raw[:HEAD_BYTES].lstrip()[:1] == b"[" else 2
     for mark, _, _, depth in _marks(raw):
         if not mark:
             yield
-        elif mark == COMMA and depth == inside:
+        elif mark == COMMA and depth == item_depth:
             commas += 1
             if commas >= maximum:
                 return True
     return False
 
 
-def crowded_field(raw: bytes, most: Mapping[str, int]) -> Generator[None, None, str | None]:
-    """Returns the first field with more items than `most` allows, or None. Returns "" if the object
-    itself has too many fields, counting duplicates."""
+def field_over_limit(raw: bytes, max_items: Mapping[str, int]) -> Generator[None, None, str | None]:
+    """Returns the first field with more items than `max_items` allows, or None. Returns "" if the
+    object itself has too many fields, counting duplicates."""
     fields, commas, name = 0, 0, None
     if raw[:HEAD_BYTES].lstrip()[:1] != b"{":
         return None
@@ -525,7 +533,7 @@ def crowded_field(raw: bytes, most: Mapping[str, int]) -> Generator[None, None, 
                 return ""
         elif mark == COMMA and depth == 2:
             commas += 1
-            if name is not None and commas >= most.get(name, len(raw)):
+            if name is not None and commas >= max_items.get(name, len(raw)):
                 return name
     return None
 
@@ -534,25 +542,25 @@ def _marks(raw: bytes) -> Iterator[tuple[int, int, int, int]]:
     """Scans a JSON text without decoding it, and yields (character, start, end, nesting depth) for
     each comma and string. A tuple of zeros tells the caller to let other tasks run.
     """
-    is_text, at, last_yield_at, begun, depth = False, 0, 0, 0, 0
+    in_string, offset, last_yield_at, string_start, depth = False, 0, 0, 0, 0
     for count in range(len(raw)):
-        if count % MARKS_AT_ONCE == 0 or at - last_yield_at > BYTES_AT_ONCE:
-            last_yield_at = at
+        if count % MARKS_AT_ONCE == 0 or offset - last_yield_at > BYTES_AT_ONCE:
+            last_yield_at = offset
             yield 0, 0, 0, 0
-        found = (_TEXT if is_text else _MARK).match(raw, at)
-        if found is None or found.end() == at or depth > DEPTH_MAX:
+        found = (_TEXT if in_string else _MARK).match(raw, offset)
+        if found is None or found.end() == offset or depth > DEPTH_MAX:
             return
-        at = found.end()
+        offset = found.end()
         if not found[1]:
             continue  # A long run is matched in several steps.
-        mark = raw[at - 1]
-        if is_text:
-            is_text = False
-            yield QUOTE, begun, at, depth
+        mark = raw[offset - 1]
+        if in_string:
+            in_string = False
+            yield QUOTE, string_start, offset, depth
         elif mark == QUOTE:
-            is_text, begun = True, at - 1
+            in_string, string_start = True, offset - 1
         elif mark == COMMA:
-            yield COMMA, at - 1, at, depth
+            yield COMMA, offset - 1, offset, depth
         else:
             depth += 1 if mark in b"[{" else -1
 

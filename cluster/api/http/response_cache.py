@@ -16,11 +16,11 @@ from aiohttp.typedefs import Handler
 
 from cluster.api.access.principals import PRINCIPAL, Principal
 
-ANSWERS_MAX = 64
+RESPONSES_MAX = 64
 BODY_BYTES_MAX = 256 << 10
 AGE_SECONDS_MAX = 10
 # These headers are set anew for each response.
-OWN = {hdrs.CONTENT_LENGTH, hdrs.DATE, hdrs.CONNECTION, hdrs.TRANSFER_ENCODING}
+PER_RESPONSE_HEADERS = {hdrs.CONTENT_LENGTH, hdrs.DATE, hdrs.CONNECTION, hdrs.TRANSFER_ENCODING}
 
 _MAX_AGE = re.compile(r"(?:^|,)\s*max-age=(\d{1,9})\s*(?:,|$)", re.ASCII)
 
@@ -32,52 +32,54 @@ class _CachedResponse(NamedTuple):
     answer: web.Response
 
 
-class SharedAnswers:
+class ResponseCache:
     def __init__(self) -> None:
         self._responses: OrderedDict[CacheKey, _CachedResponse] = OrderedDict()
-        self._asked: dict[CacheKey, asyncio.Future[None]] = {}
+        self._in_flight: dict[CacheKey, asyncio.Future[None]] = {}
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         cache_control = request.headers.get(hdrs.CACHE_CONTROL)
-        found = (
+        max_age = (
             _MAX_AGE.search(cache_control) if cache_control and request.method == "GET" else None
         )
-        if found is None:
+        if max_age is None:
             return await handler(request)
-        age_s = min(int(found[1]), AGE_SECONDS_MAX)
+        age_s = min(int(max_age[1]), AGE_SECONDS_MAX)
         cache_key = PRINCIPAL.get(), request.path_qs, request.headers.get(hdrs.ACCEPT, "")
-        if (asked := self._asked.get(cache_key)) is not None:
-            await asyncio.wait((asked,))
+        if (in_flight := self._in_flight.get(cache_key)) is not None:
+            await asyncio.wait((in_flight,))
         loop = asyncio.get_running_loop()
-        kept = self._responses.get(cache_key)
-        if kept is not None and loop.time() - kept.at <= age_s:
-            return _copy_response(kept.answer)
-        return await self._ask(cache_key, request, handler)
+        cached = self._responses.get(cache_key)
+        if cached is not None and loop.time() - cached.at <= age_s:
+            return _copy_response(cached.answer)
+        return await self._handle_and_cache(cache_key, request, handler)
 
-    async def _ask(
+    async def _handle_and_cache(
         self, cache_key: CacheKey, request: web.Request, handler: Handler
     ) -> web.StreamResponse:
         loop = asyncio.get_running_loop()
-        at, ended = loop.time(), loop.create_future()
-        self._asked[cache_key] = ended
+        started_s, done = loop.time(), loop.create_future()
+        self._in_flight[cache_key] = done
         try:
-            answer = await handler(request)
+            response = await handler(request)
         finally:
-            if self._asked.get(cache_key) is ended:
-                del self._asked[cache_key]
-            ended.set_result(None)
-        body = answer.body if type(answer) is web.Response else None
-        if answer.status == 200 and isinstance(body, bytes) and len(body) <= BODY_BYTES_MAX:
-            assert isinstance(answer, web.Response)
-            self._responses[cache_key] = _CachedResponse(at, answer)
+            if self._in_flight.get(cache_key) is done:
+                del self._in_flight[cache_key]
+            done.set_result(None)
+        body = response.body if type(response) is web.Response else None
+        if response.status == 200 and isinstance(body, bytes) and len(body) <= BODY_BYTES_MAX:
+            assert isinstance(response, web.Response)
+            self._responses[cache_key] = _CachedResponse(started_s, response)
             self._responses.move_to_end(cache_key)
-            if len(self._responses) > ANSWERS_MAX:
+            if len(self._responses) > RESPONSES_MAX:
                 self._responses.popitem(last=False)
-        return answer
+        return response
 
 
-def _copy_response(answer: web.Response) -> web.Response:
+def _copy_response(response: web.Response) -> web.Response:
     """Copies a cached response with its original headers, which show how old it is."""
-    headers = [(name, text) for name, text in answer.headers.items() if name not in OWN]
-    return web.Response(body=answer.body, status=answer.status, headers=headers)
+    headers = [
+        (name, text) for name, text in response.headers.items() if name not in PER_RESPONSE_HEADERS
+    ]
+    return web.Response(body=response.body, status=response.status, headers=headers)

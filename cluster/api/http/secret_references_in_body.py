@@ -16,7 +16,7 @@ from cluster.api.http.request_body_decoding import MSGPACK_TYPES, as_utf8, media
 from quorate.wire.parsing import secret_references_in_requests as markers
 from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET, as_text_references
 
-AT_ONCE_BYTES = 64 << 10  # larger bodies are rewritten in a thread
+INLINE_BYTES_MAX = 64 << 10  # larger bodies are rewritten in a thread
 
 
 def needs_resolving(request: web.Request, raw: bytes) -> bool:
@@ -31,14 +31,16 @@ async def resolved_body(request: web.Request, raw: bytes) -> bytes:
     """Rewrites the body so that only the `secret://` references that the request's header vouches
     for are stored as explicit ones (see `stored_secret_references`). Raises ProblemError.
     """
-    marker, kind = request.headers.get(markers.HEADER), request.headers.get("Content-Type")
+    marker, content_type = request.headers.get(markers.HEADER), request.headers.get("Content-Type")
     if marker == markers.VERBATIM:
         return raw
-    if media_type(kind) in MSGPACK_TYPES:  # its conversion to JSON never writes that spelling
+    if (
+        media_type(content_type) in MSGPACK_TYPES
+    ):  # its conversion to JSON never writes that spelling
         if marker is None:
             return raw
         raise ProblemError("validation", f"{markers.HEADER} needs a JSON body, not MessagePack")
-    raw = as_utf8(raw, kind)
+    raw = as_utf8(raw, content_type)
     if marker is None:
         return as_text_references(raw)
     if not markers.MARKER.fullmatch(marker):
@@ -46,7 +48,7 @@ async def resolved_body(request: web.Request, raw: bytes) -> bytes:
             "validation", f"the header {markers.HEADER} must have {markers.MARKER_RULE}"
         )
     try:
-        if len(raw) <= AT_ONCE_BYTES:
+        if len(raw) <= INLINE_BYTES_MAX:
             return markers.resolved(raw, marker)
         return await asyncio.to_thread(markers.resolved, raw, marker)
     except markers.Misplaced as error:

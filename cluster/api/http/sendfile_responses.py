@@ -13,7 +13,7 @@ from aiohttp import web
 from cluster.backup.tar_format import Extent
 
 SLICE_BYTES = 16 << 20
-SILENCE_S = 60.0  # timeout for a client that reads nothing
+WRITE_TIMEOUT_S = 60.0  # timeout for a client that reads nothing
 BUFFER_POLL_S = 0.001
 
 
@@ -22,10 +22,10 @@ async def send(
     response: web.StreamResponse,
     parts: Iterator[bytes | Extent],
     size: int,
-    rest_s: Callable[[int], float] = lambda sent: 0.0,
+    pause_s: Callable[[int], float] = lambda sent: 0.0,
 ) -> web.StreamResponse:
     """Sends `parts`, which total `size` bytes. They are produced in a thread, as the disk may be
-    slow. `rest_s(n)` gives the seconds to pause after n bytes of a file."""
+    slow. `pause_s(n)` gives the seconds to pause after n bytes of a file."""
     response.content_length = size
     await response.prepare(request)
     while part := await asyncio.to_thread(next, parts, b""):
@@ -35,15 +35,15 @@ async def send(
             chunks = part.chunks()
             while chunk := await asyncio.to_thread(next, chunks, b""):
                 await response.write(chunk)
-                await asyncio.sleep(rest_s(len(chunk)))
+                await asyncio.sleep(pause_s(len(chunk)))
         else:
-            await _send_extent(request, part, rest_s)
+            await _send_extent(request, part, pause_s)
     await response.write_eof()
     return response
 
 
 async def _send_extent(
-    request: web.Request, extent: Extent, rest_s: Callable[[int], float]
+    request: web.Request, extent: Extent, pause_s: Callable[[int], float]
 ) -> None:
     """Sends a file range. It pauses at least half of the time, to leave the disk to others."""
     while extent.sent < extent.size:
@@ -60,21 +60,21 @@ async def _send_extent(
         if not sent:
             return  # the file has become shorter
         extent.sent += sent
-        await asyncio.sleep(max(time.monotonic() - began_s, rest_s(sent)))
+        await asyncio.sleep(max(time.monotonic() - began_s, pause_s(sent)))
 
 
 def _send_slice(socket: int, file: int, start: int, end: int) -> int:
     """Sends up to SLICE_BYTES and returns the count. Raises ConnectionResetError if the client is
     gone or has stopped reading."""
-    end, at = min(end, start + SLICE_BYTES), start
+    end, offset = min(end, start + SLICE_BYTES), start
     try:
-        takes = select.poll()
-        takes.register(socket, select.POLLOUT)
-        while at < end:
+        poller = select.poll()
+        poller.register(socket, select.POLLOUT)
+        while offset < end:
             try:
-                sent = os.sendfile(socket, file, at, end - at)
+                sent = os.sendfile(socket, file, offset, end - offset)
             except BlockingIOError:
-                if not takes.poll(SILENCE_S * 1000):
+                if not poller.poll(WRITE_TIMEOUT_S * 1000):
                     raise ConnectionResetError(
                         "the client has stopped reading the download"
                     ) from None
@@ -83,8 +83,8 @@ def _send_slice(socket: int, file: int, start: int, end: int) -> int:
                 raise ConnectionResetError("the client has disconnected") from None
             if not sent:
                 break
-            at += sent
-        return at - start
+            offset += sent
+        return offset - start
     finally:
         os.close(file)
         os.close(socket)

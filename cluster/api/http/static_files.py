@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-TYPES = {
+CONTENT_TYPES = {
     ".js": "text/javascript; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".html": "text/html; charset=utf-8",
@@ -18,7 +18,7 @@ TYPES = {
 }
 
 
-class Packed(NamedTuple):
+class CompressedFile(NamedTuple):
     """A gzip-compressed file and its ETag."""
 
     body: bytes
@@ -26,21 +26,21 @@ class Packed(NamedTuple):
 
 
 @cache
-def packed(path: Path) -> Packed:
+def load_compressed(path: Path) -> CompressedFile:
     """Loads and compresses a file, or loads its precompressed `.gz` sibling if there is one."""
     gzip_path = path.with_name(f"{path.name}.gz")
     body = (
         gzip_path.read_bytes() if gzip_path.exists() else gzip.compress(path.read_bytes(), mtime=0)
     )
-    return Packed(body, f'"{hashlib.sha256(body).hexdigest()[:16]}"')
+    return CompressedFile(body, f'"{hashlib.sha256(body).hexdigest()[:16]}"')
 
 
 def file_response(request: web.Request, path: Path, headers: dict[str, str]) -> web.Response:
     """Responds with the file, or with 304 if the browser's copy is current. Browsers must always
     revalidate, so that a page never mixes old and new files after an upgrade."""
-    body, etag = packed(path)
+    body, etag = load_compressed(path)
     all_headers = {
-        "Content-Type": TYPES[path.suffix],
+        "Content-Type": CONTENT_TYPES[path.suffix],
         "Cache-Control": "no-cache",
         "ETag": etag,
         "Vary": "Accept, Accept-Encoding",

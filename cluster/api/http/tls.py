@@ -30,7 +30,7 @@ class ServerCertificate:
         # The listener keeps one context. Loading a certificate with another key type into it would
         # add to the old one instead of replacing it, so each certificate gets its own context.
         self._current = self.context = self._load()
-        self.context.sni_callback = self._show_current
+        self.context.sni_callback = self._select_current
 
     @classmethod
     def of(cls, settings: Settings) -> ServerCertificate | None:
@@ -57,7 +57,7 @@ class ServerCertificate:
         self._stamps, self._logged_error = stamps, ""
         log.info("the API now serves its new certificate")
 
-    def _show_current(
+    def _select_current(
         self, connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, context: ssl.SSLContext
     ) -> None:
         """Selects the current certificate. It runs at every handshake, even without SNI."""

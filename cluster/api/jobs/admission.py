@@ -15,29 +15,31 @@ from cluster.api.access.quota_enforcement import jobs_quota
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError
 from cluster.machine import views
-from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.base.yielding_generators import Steps, run_to_end
 from cluster.machine.commands import JobGroup
 from cluster.settings import Settings
-from cluster.vitals.vitals import LAST_SHARE
+from cluster.vitals.vitals import HARD_LIMIT_SHARE
 from quorate.wire.load_shedding import STAGE_MAX
 
 QUEUE_JOBS_MAX = Settings().queue_jobs_max  # the default value of the setting
 QUEUES_AT_ONCE = 64  # Queues checked between yields. A batch may name thousands.
 
 
-def wanted_by(groups: Iterable[JobGroup]) -> dict[str, int]:
+def count_by_queue(groups: Iterable[JobGroup]) -> dict[str, int]:
     """Counts the jobs that the groups would add to each queue."""
-    wanted: dict[str, int] = {}
+    jobs_by_queue: dict[str, int] = {}
     for group in groups:
         queue = group.spec.queue
-        wanted[queue] = wanted.get(queue, 0) + len(group.payloads)
-    return wanted
+        jobs_by_queue[queue] = jobs_by_queue.get(queue, 0) + len(group.payloads)
+    return jobs_by_queue
 
 
-def refusals(services: Services, wanted: Mapping[str, int]) -> Steps[dict[str, ProblemError]]:
-    """Returns an error for each queue that cannot accept its number of jobs in `wanted`."""
+def admission_errors(
+    services: Services, jobs_by_queue: Mapping[str, int]
+) -> Steps[dict[str, ProblemError]]:
+    """Returns an error for each queue that cannot accept its number of jobs in `jobs_by_queue`."""
     problems: dict[str, ProblemError] = {}
-    for number, (queue, count) in enumerate(wanted.items(), 1):
+    for number, (queue, count) in enumerate(jobs_by_queue.items(), 1):
         if (problem := admission_error(services, queue, count)) is not None:
             problems[queue] = problem
         if not number % QUEUES_AT_ONCE:
@@ -45,49 +47,58 @@ def refusals(services: Services, wanted: Mapping[str, int]) -> Steps[dict[str, P
     return problems
 
 
-def admit(services: Services, wanted: Mapping[str, int]) -> None:
+def admit(services: Services, jobs_by_queue: Mapping[str, int]) -> None:
     """Raises the error of the first queue that cannot accept its jobs."""
-    for problem in at_once(refusals(services, wanted)).values():
+    for problem in run_to_end(admission_errors(services, jobs_by_queue)).values():
         raise problem
 
 
-def quotas_of(services: Services, jobs: int, wanted: Mapping[str, int]) -> list[Quota]:
+def quotas_of(services: Services, jobs: int, jobs_by_queue: Mapping[str, int]) -> list[Quota]:
     """Returns the quotas to reserve, so that concurrent requests cannot exceed them together.
 
-    These are the configured limits on the tenant's `jobs` and on the queues in `wanted`. The
+    These are the configured limits on the tenant's `jobs` and on the queues in `jobs_by_queue`. The
     default queue limit is not reserved: it only protects memory, where a small excess is
     harmless.
     """
     principal, controls = PRINCIPAL.get(), services.raft.state.tables.controls.queues
-    own = jobs_quota(services, principal, jobs) if principal.tenant and jobs else None
-    quotas = [] if own is None else [own]
-    bounded: Iterable[str] = wanted
+    tenant_quota = jobs_quota(services, principal, jobs) if principal.tenant and jobs else None
+    quotas = [] if tenant_quota is None else [tenant_quota]
+    limited_queues: Iterable[str] = jobs_by_queue
     if services.settings.queue_jobs_max == QUEUE_JOBS_MAX:
-        named = controls.keys() & wanted.keys() if controls else ()
-        bounded = [queue for queue in named if controls[queue].jobs_max] if named else ()
-    for queue in bounded:
-        count = wanted[queue]
-        quotas.append(Quota(f"queue {queue}", count, partial(_room, services, queue, count)))
+        controlled_queues = controls.keys() & jobs_by_queue.keys() if controls else ()
+        limited_queues = (
+            [queue for queue in controlled_queues if controls[queue].jobs_max]
+            if controlled_queues
+            else ()
+        )
+    for queue in limited_queues:
+        count = jobs_by_queue[queue]
+        quotas.append(
+            Quota(f"queue {queue}", count, partial(_remaining_capacity, services, queue, count))
+        )
     return quotas
 
 
 def reserve_job_quota(
-    services: Services, jobs: int, wanted: Mapping[str, int] | None = None
+    services: Services, jobs: int, jobs_by_queue: Mapping[str, int] | None = None
 ) -> AbstractAsyncContextManager[None]:
     """Returns a context manager that reserves quota for `jobs` more pending jobs of the tenant.
     Entering it raises ProblemError if a quota is exhausted.
 
-    `wanted` counts the jobs that are submitted or moved to each queue. It omits jobs that return
-    through a retry, undo or rollback, because a queue never rejects a job that it accepted
+    `jobs_by_queue` counts the jobs that are submitted or moved to each queue. It omits jobs that
+    return through a retry, undo or rollback, because a queue never rejects a job that it accepted
     before.
     """
-    return services.quota_reservations.reserved(quotas_of(services, jobs, wanted or {}))
+    return services.quota_reservations.reserved(quotas_of(services, jobs, jobs_by_queue or {}))
 
 
-def _room(services: Services, queue: str, count: int) -> int:
-    pending, maximum = views.pending_in_queue(services.raft.state, queue), _maximum(services, queue)
+def _remaining_capacity(services: Services, queue: str, count: int) -> int:
+    pending, maximum = (
+        views.pending_in_queue(services.raft.state, queue),
+        _queue_jobs_max(services, queue),
+    )
     if pending + count > maximum:
-        raise _full(queue, pending, count, maximum)
+        raise _queue_full_error(queue, pending, count, maximum)
     return maximum - pending
 
 
@@ -103,23 +114,28 @@ def admission_error(services: Services, queue: str, count: int) -> ProblemError 
     if overload.stage == STAGE_MAX:
         text = "the cluster is overloaded and temporarily rejects new jobs; try again later"
         raise ProblemError("too_busy", text, retry_after_s=overload.retry_after_s)
-    pending, maximum = views.pending_in_queue(services.raft.state, queue), _maximum(services, queue)
-    if services.vitals.memory.is_warned and (reason := _shortage(services, queue, pending + count)):
+    pending, maximum = (
+        views.pending_in_queue(services.raft.state, queue),
+        _queue_jobs_max(services, queue),
+    )
+    if services.vitals.memory.is_warned and (
+        reason := _memory_shortage(services, queue, pending + count)
+    ):
         return ProblemError(
             "memory_full", f"the jobs were refused, because {reason}; nothing was applied"
         )
-    return None if pending + count <= maximum else _full(queue, pending, count, maximum)
+    return None if pending + count <= maximum else _queue_full_error(queue, pending, count, maximum)
 
 
-def _maximum(services: Services, queue: str) -> int:
+def _queue_jobs_max(services: Services, queue: str) -> int:
     maximum = services.settings.queue_jobs_max
     if maximum == QUEUE_JOBS_MAX:
         maximum = min(maximum, services.vitals.queue_jobs_max)
-    bound = views.control(services.raft.state, "queue", queue).jobs_max
-    return min(maximum, bound) if bound else maximum
+    queue_limit = views.control(services.raft.state, "queue", queue).jobs_max
+    return min(maximum, queue_limit) if queue_limit else maximum
 
 
-def _full(queue: str, pending: int, count: int, maximum: int) -> ProblemError:
+def _queue_full_error(queue: str, pending: int, count: int, maximum: int) -> ProblemError:
     return ProblemError(
         "queue_full",
         f"queue {queue!r} has {pending} pending jobs; with {count} more it would exceed its "
@@ -127,14 +143,14 @@ def _full(queue: str, pending: int, count: int, maximum: int) -> ProblemError:
     )
 
 
-def _shortage(services: Services, queue: str, jobs: int) -> str | None:
+def _memory_shortage(services: Services, queue: str, jobs: int) -> str | None:
     """Returns the reason why the leader has no memory for `jobs` jobs in this queue, or None. The
     last free memory is reserved for queues with a small backlog."""
     vitals, state = services.vitals, services.raft.state
     services.backlogs.refresh(state, services.clock)
-    if not vitals.memory.is_out or (reason := vitals.refusal(views.job_count(state))) is None:
+    if not vitals.memory.is_exhausted or (reason := vitals.refusal(views.job_count(state))) is None:
         return None
-    if vitals.memory.share >= LAST_SHARE:
+    if vitals.memory.share >= HARD_LIMIT_SHARE:
         return f"{reason} on the leader"
     if services.backlogs.is_large(queue, jobs):
         return (

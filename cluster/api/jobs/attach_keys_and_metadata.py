@@ -18,8 +18,8 @@ from cluster.machine.jobs.description_and_metadata import NoteJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyCommand, KeyJobs, KeySet
 
 # A job's keys: a plain mapping of names to values, a `KeySet` if there is more, or None.
-Keyed = Mapping[str, str] | KeySet | None
-KeysOrNotes = Keyed | KeysAndNotes
+JobKeys = Mapping[str, str] | KeySet | None
+KeysOrNotes = JobKeys | KeysAndNotes
 AttachCommands = list[KeyCommand | NoteJobs | AdvanceFunctions]
 
 
@@ -30,15 +30,17 @@ def key_and_note_commands(
     job, in submission order. Raises ProblemError."""
     if KeysAndNotes not in set(map(type, extras)):
         return (
-            [(yield from _key_jobs(services, cast(Sequence[Keyed], extras)))] if any(extras) else []
+            [(yield from _key_jobs(services, cast(Sequence[JobKeys], extras)))]
+            if any(extras)
+            else []
         )
     require_notes(services)
     keys = [each.keys if isinstance(each, KeysAndNotes) else each for each in extras]
     yield
     notes = note_jobs(extras)
     yield
-    keyed: AttachCommands = [(yield from _key_jobs(services, keys))] if any(keys) else []
-    return [*keyed, notes]
+    key_commands: AttachCommands = [(yield from _key_jobs(services, keys))] if any(keys) else []
+    return [*key_commands, notes]
 
 
 def require_notes(services: Services) -> None:
@@ -56,18 +58,19 @@ def note_jobs(extras: Sequence[KeysOrNotes]) -> NoteJobs:
     return NoteJobs(list(texts), column)
 
 
-def _key_jobs(services: Services, keys: Sequence[Keyed]) -> Steps[KeyCommand]:
+def _key_jobs(services: Services, keys: Sequence[JobKeys]) -> Steps[KeyCommand]:
     require_level(services.raft.feature_level, LEVEL_6, "keys of jobs need")
     values = [each for each in keys if type(each) is dict]
     if len(values) == len(keys) and (columns := (yield from columns_of(values))) is not None:
         return KeyColumns(tuple(map(with_tenant, columns)), list(columns.values()))
-    places: dict[KeySet, int] = {}
+    key_set_numbers: dict[KeySet, int] = {}
     column = [
-        places.setdefault(
-            each if isinstance(each, KeySet) else KeySet(job_keys_of(each, {})), len(places) + 1
+        key_set_numbers.setdefault(
+            each if isinstance(each, KeySet) else KeySet(job_keys_of(each, {})),
+            len(key_set_numbers) + 1,
         )
         if each is not None
         else 0
         for each in keys
     ]
-    return KeyJobs(list(places), column)
+    return KeyJobs(list(key_set_numbers), column)

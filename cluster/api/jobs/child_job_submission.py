@@ -18,10 +18,10 @@ from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, refusal, require_rules
 from cluster.api.http.request_body_decoding import BodyDecoder
-from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
-from cluster.api.jobs.job_dependencies import CHECKS_MAX, with_known_jobs
+from cluster.api.jobs.job_dependencies import LOOKUP_TRIES_MAX, with_resolved_dependencies
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
 from cluster.api.jobs.request_to_job_groups import callback_of, single_job_group
@@ -31,8 +31,8 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import views
 from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.durable.step_journal import (
-    BROKEN,
     ENDED,
+    JOB_UNSUCCESSFUL,
     AdvanceFunctions,
     Call,
     Record,
@@ -44,7 +44,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_j
 from quorate.wire import durable as wire
 from quorate.wire.parsing.job_fields import METADATA_MAX
 
-REFUSED = {
+REJECTION_ERRORS = {
     Rejected.NOT_READY: (
         "news",
         "something that the function waits for has ended; read the new steps first",
@@ -74,7 +74,7 @@ REFUSED = {
     ),
 }
 NO_QUEUE = frozenset(("",))  # an empty set would mean all queues
-_read = BodyDecoder(wire.CallRequest, optional=False).decode
+_decode_call_request = BodyDecoder(wire.CallRequest, optional=False).decode
 
 
 async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call, list[Quota]]:
@@ -84,11 +84,11 @@ async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call
     """
     with as_job(services, queue, parse_job_id(move.job_id)):
         try:
-            command = await _command(services, move)
+            command = await _call_command(services, move)
         except ProblemError as problem:  # The function gets only the text, so add the field to it.
-            where = (problem.pointer or "").removeprefix("/job").removeprefix("/")
-            raise ProblemError(problem.code, f"{where}: {problem.detail}".lstrip(": ")) from None
-        return command, quotas_of(services, 1, wanted_by(command.groups))
+            field = (problem.pointer or "").removeprefix("/job").removeprefix("/")
+            raise ProblemError(problem.code, f"{field}: {problem.detail}".lstrip(": ")) from None
+        return command, quotas_of(services, 1, count_by_queue(command.groups))
 
 
 @contextmanager
@@ -96,7 +96,7 @@ def as_job(services: Services, queue: str, caller: int) -> Iterator[None]:
     """Sets the current principal to act for the job `caller`. A shared worker runs the jobs of
     several tenants, and each job's calls, events and questions must stay within its own tenant."""
     principal = PRINCIPAL.get()
-    found = principal._replace(label=f"job {caller}")
+    job_principal = principal._replace(label=f"job {caller}")
     tenant = services.data_keys.owner_of(queue)
     if not principal.tenant and tenant != NO_TENANT:
         prefix = prefix_of(tenant)
@@ -106,31 +106,33 @@ def as_job(services: Services, queue: str, caller: int) -> Iterator[None]:
             queues = (
                 frozenset(each for each in principal.queues if each.startswith(prefix)) or NO_QUEUE
             )
-        beginnings = tuple(each[:-1] for each in queues if each.endswith("*"))
-        found = found._replace(tenant=tenant, prefix=prefix, queues=queues, beginnings=beginnings)
-    token = PRINCIPAL.set(found)
+        queue_prefixes = tuple(each[:-1] for each in queues if each.endswith("*"))
+        job_principal = job_principal._replace(
+            tenant=tenant, prefix=prefix, queues=queues, beginnings=queue_prefixes
+        )
+    token = PRINCIPAL.set(job_principal)
     try:
         yield
     finally:
         PRINCIPAL.reset(token)
 
 
-async def _command(services: Services, move: wire.Move) -> Call:
+async def _call_command(services: Services, move: wire.Move) -> Call:
     settings = services.settings
-    request = _read(bytes(move.value) if isinstance(move.value, Raw) else b"", None)
+    request = _decode_call_request(bytes(move.value) if isinstance(move.value, Raw) else b"", None)
     require_rules(request.job, "/job")
     request.job = with_defaults(services, request.job)
     request.undo = request.undo and with_defaults(services, request.undo)
     _inherit(services, parse_job_id(move.job_id), request)
     group = scope_unique_keys(single_job_group(request.job, services.clock.now_ms(), settings))
-    admit(services, wanted_by([group]))
+    admit(services, count_by_queue([group]))
     await scope_keys_to_tasks(services, [group])
-    linked = await with_known_jobs(services, group, {})
+    linked = await with_resolved_dependencies(services, group, {})
     wait = Wait(move.wait, bytes(move.name), 0, (), move.began)
     undo = callback_of(request.undo, "/undo", settings)
-    who = parse_job_id(move.job_id), move.attempt, move.number
+    move_identity = parse_job_id(move.job_id), move.attempt, move.number
     notes = notes_of(request.job)
-    return Call(*who, wait, [linked], keys_of(request.job), undo, notes=notes)
+    return Call(*move_identity, wait, [linked], keys_of(request.job), undo, notes=notes)
 
 
 def _inherit(services: Services, caller: int, request: wire.CallRequest) -> None:
@@ -140,16 +142,20 @@ def _inherit(services: Services, caller: int, request: wire.CallRequest) -> None
     tables, job = services.raft.state.tables, request.job
     inherited = ("metadata",) if request.inherit is None else request.inherit
     if "metadata" in inherited and (notes := tables.job_notes.of(caller)):
-        given = job.metadata or {}
-        others = [each for each in read_notes(notes).metadata.items() if each[0] not in given]
-        job.metadata = dict(others[: METADATA_MAX - len(given)]) | given or None
+        own_metadata = job.metadata or {}
+        inherited_entries = [
+            each for each in read_notes(notes).metadata.items() if each[0] not in own_metadata
+        ]
+        job.metadata = (
+            dict(inherited_entries[: METADATA_MAX - len(own_metadata)]) | own_metadata or None
+        )
     if "keys" in inherited and (row := tables.job_keys.jobs.get(caller)) is not None:
         keys = {without_tenant(key.name): key.value for key in row.keys.keys}
         job.keys = keys | (job.keys or {}) or None
 
 
-def refused(code: int) -> wire.MoveAnswer:
-    if (found := REFUSED.get(Rejected(code))) is not None:
+def rejected_move_answer(code: int) -> wire.MoveAnswer:
+    if (found := REJECTION_ERRORS.get(Rejected(code))) is not None:
         return wire.MoveAnswer(*found)
     problem = refusal(Rejected(code))
     return wire.MoveAnswer(problem.code, problem.detail)
@@ -160,27 +166,27 @@ async def retry_call_with_history(
 ) -> wire.MoveAnswer:
     """Retries a call that refers to finished jobs, after looking up their outcomes in the
     history."""
-    for _ in range(CHECKS_MAX):
+    for _ in range(LOOKUP_TRIES_MAX):
         caller = wait_reasons.live_row(services.raft.state, parse_job_id(move.job_id))
         if caller is None:
-            return refused(Rejected.STALE_ATTEMPT)
+            return rejected_move_answer(Rejected.STALE_ATTEMPT)
         try:
             move = await with_data_quoted(services, caller.spec_row.spec, caller.payload, move)
             command, quotas = await call_of(services, caller.spec_row.spec.queue, move)
-            command = replace(command, end=await _end_of_holder(services, command))
+            command = replace(command, end=await _key_holder_outcome(services, command))
             async with services.quota_reservations.reserved(quotas):
                 result: PerJob = await propose(services, AdvanceFunctions(worker_id, [command]))
         except ProblemError as problem:
             return wire.MoveAnswer(problem.code, problem.detail)
         if (code := result.codes[0]) != Rejected.JOB_OVER:
-            return refused(code) if code else wire.MoveAnswer()
+            return rejected_move_answer(code) if code else wire.MoveAnswer()
     return wire.MoveAnswer(
         "overloaded",
         "jobs that this call refers to kept finishing while it was processed; try again",
     )
 
 
-async def _end_of_holder(services: Services, call: Call) -> Record | None:
+async def _key_holder_outcome(services: Services, call: Call) -> Record | None:
     """Returns the outcome of the job that holds the call's unique key, if that job has ended."""
     keys = call.groups[0].unique_keys
     holder = views.key_holder(services.raft.state, keys[0]) if keys else 0
@@ -195,5 +201,5 @@ async def _end_of_holder(services: Services, call: Call) -> Record | None:
             view.error_type or None, view.error_message or None, Raw(as_json(view.output)),
         )
     )  # fmt: skip
-    kind = ENDED if view.state == lifecycle.COMPLETED else BROKEN
+    kind = ENDED if view.state == lifecycle.COMPLETED else JOB_UNSUCCESSFUL
     return Record(b"null", kind, decrypt_payload(services, outcome))

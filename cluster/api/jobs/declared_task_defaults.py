@@ -37,7 +37,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declaration, declarations, row_name
-from cluster.machine.workers.remembered_pools import have_served
+from cluster.machine.workers.remembered_pools import is_or_was_served
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequest, TaskOptions
 
@@ -112,11 +112,11 @@ def declared_since(services: Services, request: Any, since_ms: int) -> bool:
     )
 
 
-def serving(variants: Variants, queue: str) -> Variant | None:
+def variant_for_queue(variants: Variants, queue: str) -> Variant | None:
     """Returns the task's declared options that apply in this queue, if any."""
-    for wanted in (queue, ANY):
+    for candidate in (queue, ANY):
         for variant in variants:
-            if wanted in variant.queues:
+            if candidate in variant.queues:
                 return variant
     return None
 
@@ -135,19 +135,21 @@ def default_queue(services: Services, tenant: str, task: str, variants: Variants
     served that queue, so that a job which would run in `default` is not stranded."""
     if not variants:
         return DEFAULT_QUEUE
-    in_default, prefix = serving(variants, DEFAULT_QUEUE), prefix_of(tenant)
+    in_default, prefix = variant_for_queue(variants, DEFAULT_QUEUE), prefix_of(tenant)
     for variant in reversed(variants) if in_default is None else (in_default,):
         queue = variant.options.queue
-        if queue is None or not variant.routes or serving(variants, queue) is None:
+        if queue is None or not variant.routes or variant_for_queue(variants, queue) is None:
             continue
-        if in_default is None and have_served(services.raft.state, prefix + DEFAULT_QUEUE, task):
+        if in_default is None and is_or_was_served(
+            services.raft.state, prefix + DEFAULT_QUEUE, task
+        ):
             break  # a worker that declares nothing runs a task of this name there
         if PRINCIPAL.get().sees(prefix + queue):
             return queue
     return DEFAULT_QUEUE
 
 
-def _declared(
+def _resolve_declaration(
     services: Services, task: str, queue: str | None, unique_key: str | None = None
 ) -> tuple[str, str, Variant | None]:
     """Returns the tenant and the queue of a job, and the variant that applies to it."""
@@ -159,9 +161,9 @@ def _declared(
         name = _queue_with_key(services, task, variants, unique_key) or default_queue(
             services, tenant, task, variants
         )
-    variant = serving(variants, name)
+    variant = variant_for_queue(variants, name)
     if variant is None and tenant:  # a worker of the whole cluster may serve all queues
-        variant = serving(variants_of(services, "", task), ANY)
+        variant = variant_for_queue(variants_of(services, "", task), ANY)
     return tenant, name, variant
 
 
@@ -187,10 +189,10 @@ def given_options(request: Any) -> frozenset[str]:
         values = _options_of(request)
     except AttributeError:  # the undo of a call takes no follow-up jobs
         values = tuple(getattr(request, name, None) for name in OPTIONS)
-    given = _explicit_options(tuple(map(type, values)))
+    explicit_options = _explicit_options(tuple(map(type, values)))
     if request.tags and all(tag.startswith(ORIGIN_TAGS) for tag in request.tags):
-        return given - {"tags"}
-    return given
+        return explicit_options - {"tags"}
+    return explicit_options
 
 
 @lru_cache(maxsize=256)
@@ -209,7 +211,7 @@ def with_defaults(services: Services, request: R, only: Collection[str] | None =
     changes = _changes(services, request, ())
     if only is not None:
         changes = {name: value for name, value in changes.items() if name in only}
-    return cast(R, _changed(request, changes))
+    return cast(R, _apply_changes(request, changes))
 
 
 def confining_queues(services: Services) -> tuple[str, ...]:
@@ -227,15 +229,17 @@ def with_defaults_within(services: Services, request: R, queues: Sequence[str]) 
     queues. No queues means that the key was not limited."""
     if not queues:
         return with_defaults(services, request)
-    beginnings = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
-    token = PRINCIPAL.set(PRINCIPAL.get()._replace(queues=frozenset(queues), beginnings=beginnings))
+    queue_prefixes = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
+    token = PRINCIPAL.set(
+        PRINCIPAL.get()._replace(queues=frozenset(queues), beginnings=queue_prefixes)
+    )
     try:
         return with_defaults(services, request)
     finally:
         PRINCIPAL.reset(token)
 
 
-def _changed(request: Any, changes: dict[str, Any]) -> Any:
+def _apply_changes(request: Any, changes: dict[str, Any]) -> Any:
     if not changes:
         return request
     if isinstance(request, LaterRequest) or changes.keys() <= set(request.__struct_fields__):
@@ -255,33 +259,35 @@ def _changes(
             changes.update({name: replace(follow_up, **inner)} if inner else {})
     if task is UNSET or request.command is not None:
         return changes
-    asked = None if request.queue is UNSET else request.queue
-    tenant, queue, variant = _declared(services, task, asked, getattr(request, "unique_key", None))
-    if asked is None and queue != DEFAULT_QUEUE:
+    requested_queue = None if request.queue is UNSET else request.queue
+    tenant, queue, variant = _resolve_declaration(
+        services, task, requested_queue, getattr(request, "unique_key", None)
+    )
+    if requested_queue is None and queue != DEFAULT_QUEUE:
         changes["queue"] = queue
     if variant is None:
         return changes
     # The prefix that this principal needs in order to name something in the job's tenant.
     prefix = prefix_of(tenant).removeprefix(PRINCIPAL.get().prefix)
-    missing = _missing(variant, prefix).copy()
+    defaults = _declared_options(variant, prefix).copy()
     for name in given_options(request):
-        missing.pop(name, None)
+        defaults.pop(name, None)
     for name in FOLLOW_UPS:
-        follow_up = missing.pop(name, None)
+        follow_up = defaults.pop(name, None)
         if follow_up is None or not (may_extend and hasattr(request, name)):
             continue
         if task not in chain and len(chain) < CHAIN_MAX:
-            follow_up = _of_tenant(services, follow_up, tenant) if prefix else follow_up
+            follow_up = _with_tenant_prefix(services, follow_up, tenant) if prefix else follow_up
             inner = _changes(services, follow_up, (*chain, task), may_extend=not variant.confined)
-            if (allowed := _allowed(replace(follow_up, **inner))) is not None:
+            if (allowed := _allowed_follow_ups(replace(follow_up, **inner))) is not None:
                 changes[name] = allowed
-    if not missing.keys() <= SPEC_OPTIONS or "tags" in missing:
-        _reconcile(services, request, missing)
-    return changes | missing
+    if not defaults.keys() <= SPEC_OPTIONS or "tags" in defaults:
+        _reconcile(services, request, defaults)
+    return changes | defaults
 
 
 @lru_cache(maxsize=2_048)
-def _missing(variant: Variant, prefix: str = "") -> dict[str, Any]:
+def _declared_options(variant: Variant, prefix: str = "") -> dict[str, Any]:
     """Returns the declared options of a variant by name, except its queue. Do not change the
     result."""
     options = {name: value for name, value in asdict(variant.options).items() if value is not None}
@@ -300,7 +306,7 @@ def _prefixed(options: TaskOptions | CallbackRequest, prefix: str) -> dict[str, 
     return found
 
 
-def _of_tenant(services: Services, job: CallbackRequest, tenant: str) -> CallbackRequest:
+def _with_tenant_prefix(services: Services, job: CallbackRequest, tenant: str) -> CallbackRequest:
     """Adds the tenant's prefix to the queues, keys and locks of a declared follow-up job."""
     prefix, queue = prefix_of(tenant), job.queue
     if queue is UNSET:
@@ -309,13 +315,13 @@ def _of_tenant(services: Services, job: CallbackRequest, tenant: str) -> Callbac
     return replace(
         job,
         queue=prefix + queue,
-        on_success=job.on_success and _of_tenant(services, job.on_success, tenant),
-        on_failure=job.on_failure and _of_tenant(services, job.on_failure, tenant),
+        on_success=job.on_success and _with_tenant_prefix(services, job.on_success, tenant),
+        on_failure=job.on_failure and _with_tenant_prefix(services, job.on_failure, tenant),
         **_prefixed(job, prefix),
     )
 
 
-def _allowed(job: CallbackRequest | None) -> CallbackRequest | None:
+def _allowed_follow_ups(job: CallbackRequest | None) -> CallbackRequest | None:
     """Removes from a tree of declared follow-up jobs those in queues that the caller may not
     use."""
     principal = PRINCIPAL.get()
@@ -323,27 +329,31 @@ def _allowed(job: CallbackRequest | None) -> CallbackRequest | None:
         return job
     if not principal.sees(principal.prefix + (job.queue or DEFAULT_QUEUE)):
         return None
-    return replace(job, on_success=_allowed(job.on_success), on_failure=_allowed(job.on_failure))
+    return replace(
+        job,
+        on_success=_allowed_follow_ups(job.on_success),
+        on_failure=_allowed_follow_ups(job.on_failure),
+    )
 
 
-def _reconcile(services: Services, request: Any, missing: dict[str, Any]) -> None:
-    """Removes from `missing` what contradicts the options that the request sets itself."""
-    if "tags" in missing and request.tags:
-        missing["tags"] = [*missing["tags"][: TAGS_MAX - len(request.tags)], *request.tags]
-    if "costs" in missing:
-        keys = missing.get("keys") or request.keys or ()
-        missing["costs"] = {key: cost for key, cost in missing["costs"].items() if key in keys}
+def _reconcile(services: Services, request: Any, defaults: dict[str, Any]) -> None:
+    """Removes from `defaults` what contradicts the options that the request sets itself."""
+    if "tags" in defaults and request.tags:
+        defaults["tags"] = [*defaults["tags"][: TAGS_MAX - len(request.tags)], *request.tags]
+    if "costs" in defaults:
+        keys = defaults.get("keys") or request.keys or ()
+        defaults["costs"] = {key: cost for key, cost in defaults["costs"].items() if key in keys}
     for name, opposite in (("requires", request.avoids), ("avoids", request.requires)):
-        if name in missing and opposite:
-            missing[name] = dict(missing[name].items() - opposite.items())
+        if name in defaults and opposite:
+            defaults[name] = dict(defaults[name].items() - opposite.items())
     if getattr(request, "expires_at", None) is not None:
-        missing.pop("queue_timeout_seconds", None)
-    if (total_s := missing.get("total_timeout_seconds")) is not None:
+        defaults.pop("queue_timeout_seconds", None)
+    if (total_s := defaults.get("total_timeout_seconds")) is not None:
         wait_ms = to_ms(getattr(request, "delay_seconds", None) or 0)
         if (run_at := getattr(request, "run_at", None)) is not None:
             wait_ms = round(run_at.timestamp() * 1000) - services.clock.now_ms()
         if to_ms(total_s) <= wait_ms:
-            del missing["total_timeout_seconds"]
+            del defaults["total_timeout_seconds"]
 
 
 def batch_with_defaults(
@@ -363,19 +373,19 @@ def batch_with_defaults(
             items.head = with_defaults(services, items.head)
             return items
         items = [*items.as_requests()]
-    last: Any = None
+    previous_options: Any = None
     changes: dict[str, Any] = {}
-    for place, job in enumerate(items):
-        if place % JOBS_AT_ONCE == 0:
+    for position, job in enumerate(items):
+        if position % JOBS_AT_ONCE == 0:
             yield
         if isinstance(job, ProblemError):
             continue
         # The queue may depend on the unique key only where such keys count per queue.
         key = job.unique_key if PRINCIPAL.get().queues and job.queue is UNSET else None
-        like = replace(job, payload=UNSET, unique_key=key)
-        if like != last:
-            last, changes = like, _changes(services, job, ())
-        items[place] = _changed(job, changes)
+        options = replace(job, payload=UNSET, unique_key=key)
+        if options != previous_options:
+            previous_options, changes = options, _changes(services, job, ())
+        items[position] = _apply_changes(job, changes)
     return items
 
 
@@ -392,43 +402,49 @@ def _may_apply(services: Services, jobs: Sequence[Any]) -> bool:
     )
 
 
-def are_defaults_cacheable(services: Services, spec: JobSpec, given: frozenset[str]) -> bool:
+def are_defaults_cacheable(
+    services: Services, spec: JobSpec, explicit_options: frozenset[str]
+) -> bool:
     """Returns whether the result of `spec_with_defaults` can be cached until a task's declaration
     changes. It cannot if it also depends on which tenants exist, or on which queues workers have
     served.
     """
     tenant = PRINCIPAL.get().tenant
-    if "queue" in given:
+    if "queue" in explicit_options:
         return bool(tenant) or "." not in spec.queue
     variants = variants_of(services, tenant, spec.name)
     is_routed = any(variant.routes and variant.options.queue is not None for variant in variants)
-    return not is_routed or serving(variants, DEFAULT_QUEUE) is not None
+    return not is_routed or variant_for_queue(variants, DEFAULT_QUEUE) is not None
 
 
-def spec_with_defaults(services: Services, spec: JobSpec, given: frozenset[str]) -> JobSpec | None:
-    """Applies `with_defaults` to a `JobSpec`, for the fast path. `given` is the result of
-    `given_options` for the request. Returns None if the job needs a default that a spec cannot
+def spec_with_defaults(
+    services: Services, spec: JobSpec, explicit_options: frozenset[str]
+) -> JobSpec | None:
+    """Applies `with_defaults` to a `JobSpec`, for the fast path. `explicit_options` is the result
+    of `given_options` for the request. Returns None if the job needs a default that a spec cannot
     hold; the ordinary route then handles the request."""
     prefix = PRINCIPAL.get().prefix
-    asked = spec.queue.removeprefix(prefix) if "queue" in given else None
-    _, queue, variant = _declared(services, spec.name, asked)
-    return _filled_spec(spec, given, variant, spec.queue if asked else prefix + queue)
+    requested_queue = spec.queue.removeprefix(prefix) if "queue" in explicit_options else None
+    _, queue, variant = _resolve_declaration(services, spec.name, requested_queue)
+    return _filled_spec(
+        spec, explicit_options, variant, spec.queue if requested_queue else prefix + queue
+    )
 
 
 @lru_cache(maxsize=2_048)
 def _filled_spec(
-    spec: JobSpec, given: frozenset[str], variant: Variant | None, queue: str
+    spec: JobSpec, explicit_options: frozenset[str], variant: Variant | None, queue: str
 ) -> JobSpec | None:
-    missing = {} if variant is None else _missing(variant)
-    missing = {name: value for name, value in missing.items() if name not in given}
-    if not missing.keys() <= SPEC_OPTIONS or len(missing.get("tags", ())) >= TAGS_MAX:
+    defaults = {} if variant is None else _declared_options(variant)
+    defaults = {name: value for name, value in defaults.items() if name not in explicit_options}
+    if not defaults.keys() <= SPEC_OPTIONS or len(defaults.get("tags", ())) >= TAGS_MAX:
         return None
     return replace(
         spec,
         queue=queue,
-        priority=priority_of(missing.get("priority", spec.priority)),
-        max_retries=missing.get("max_retries", spec.max_retries),
-        retry=retry_of(missing["retry"]) if "retry" in missing else spec.retry,
-        timeout_ms=to_ms(missing.get("timeout_seconds", 0)) or spec.timeout_ms,
-        tags=(*missing.get("tags", ()), *spec.tags),
+        priority=priority_of(defaults.get("priority", spec.priority)),
+        max_retries=defaults.get("max_retries", spec.max_retries),
+        retry=retry_of(defaults["retry"]) if "retry" in defaults else spec.retry,
+        timeout_ms=to_ms(defaults.get("timeout_seconds", 0)) or spec.timeout_ms,
+        tags=(*defaults.get("tags", ()), *spec.tags),
     )

@@ -13,9 +13,9 @@ from msgspec import Struct
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.keys_and_worker_requirements import (
     are_plain,
+    has_keys_or_requirements,
+    key_set_of_clone,
     keys_of,
-    needs_of_copy,
-    needs_something,
 )
 from cluster.api.jobs.name_validation import validation_error
 from cluster.machine.base.yielding_generators import Steps
@@ -25,21 +25,21 @@ from cluster.machine.views import JobView
 from quorate.wire.jobs import JobChangesRequest, JobRequest
 from quorate.wire.parsing.job_fields import LaterRequest
 
-AT_ONCE = 1_000  # jobs processed between yields
-_SPLIT = re.compile("[:=]")
+JOBS_AT_ONCE = 1_000  # jobs processed between yields
+_NAME_VALUE_SEPARATOR = re.compile("[:=]")
 
 
 def notes_of(request: JobRequest | LaterRequest) -> bytes:
     """Returns the request's notes in stored form, or b"" if it has none. Raises ProblemError."""
     if request.description is None and request.metadata is None:
         return b""
-    return text_of(request.description, request.metadata)
+    return encode_notes(request.description, request.metadata)
 
 
-def text_of(description: str | None, metadata: Mapping[str, str] | None) -> bytes:
+def encode_notes(description: str | None, metadata: Mapping[str, str] | None) -> bytes:
     """Encodes a description and metadata for storage. Raises ProblemError for an invalid name."""
     for name in metadata or ():
-        if _SPLIT.search(name):
+        if _NAME_VALUE_SEPARATOR.search(name):
             message = (
                 f"{name!r:.50}: write the name without : and =, because filters use them "
                 "to separate name and value"
@@ -68,20 +68,29 @@ def take_notes(
         return keys
     if any(job.keys is not None for job in jobs):  # Even empty keys make a job differ.
         return keys
-    if any(map(_SPLIT.search, {*chain.from_iterable([job.metadata or () for job in jobs])})):
-        for at, each in keys.items():
-            jobs[at].keys = each
+    if any(
+        map(
+            _NAME_VALUE_SEPARATOR.search,
+            {*chain.from_iterable([job.metadata or () for job in jobs])},
+        )
+    ):
+        for position, each in keys.items():
+            jobs[position].keys = each
         return {}
     extras = dict(keys)
-    for start in range(0, len(jobs), AT_ONCE):
+    for start in range(0, len(jobs), JOBS_AT_ONCE):
         if start:
             yield
-        some = jobs[start : start + AT_ONCE]
-        texts = texts_of([Notes(job.description or "", job.metadata or {}) for job in some])
+        batch = jobs[start : start + JOBS_AT_ONCE]
+        texts = texts_of([Notes(job.description or "", job.metadata or {}) for job in batch])
         extras.update(
-            [(at, KeysAndNotes(keys.get(at), text)) for at, text in enumerate(texts, start) if text]
+            [
+                (position, KeysAndNotes(keys.get(position), text))
+                for position, text in enumerate(texts, start)
+                if text
+            ]
         )
-        for job in some:
+        for job in batch:
             job.description = job.metadata = None
     return extras
 
@@ -92,12 +101,14 @@ def with_notes(keys: KeySet | None, notes: bytes) -> KeySet | KeysAndNotes | Non
 
 def extras_of(request: JobRequest) -> KeySet | KeysAndNotes | None:
     """Returns the keys, worker requirements and notes of a request. Raises ProblemError."""
-    return with_notes(keys_of(request) if needs_something(request) else None, notes_of(request))
+    return with_notes(
+        keys_of(request) if has_keys_or_requirements(request) else None, notes_of(request)
+    )
 
 
 def extras_of_clone(view: JobView, changes: JobChangesRequest) -> KeySet | KeysAndNotes | None:
     """Returns the keys, worker requirements and notes for a clone of this job."""
-    return with_notes(needs_of_copy(view, changes), view.notes)
+    return with_notes(key_set_of_clone(view, changes), view.notes)
 
 
 def pairs_of(texts: Iterable[str]) -> list[tuple[str, str]]:
@@ -112,7 +123,7 @@ def pairs_of(texts: Iterable[str]) -> list[tuple[str, str]]:
 
 
 def _pair_of(text: str) -> tuple[str, str]:
-    name, *value = _SPLIT.split(text, maxsplit=1)
+    name, *value = _NAME_VALUE_SEPARATOR.split(text, maxsplit=1)
     if not (name and value):
         raise validation_error(
             "/metadata",
@@ -129,10 +140,10 @@ def search_of(
     if not metadata and not words:
         return None
     pairs = metadata.items() if isinstance(metadata, Mapping) else pairs_of(metadata or ())
-    found = words_of(words or "")
-    if words and not found:
+    search_words = words_of(words or "")
+    if words and not search_words:
         raise validation_error(
             "/description",
             "the search text contains no word; descriptions are searched by whole words",
         )
-    return Search.of(pairs, found)
+    return Search.of(pairs, search_words)

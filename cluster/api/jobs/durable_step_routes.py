@@ -16,24 +16,29 @@ from msgspec.structs import replace
 from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.role_permissions import CONTENTS, REPORT
+from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS, REPORT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs import questions
-from cluster.api.jobs.child_job_submission import as_job, call_of, refused, retry_call_with_history
+from cluster.api.jobs.child_job_submission import (
+    as_job,
+    call_of,
+    rejected_move_answer,
+    retry_call_with_history,
+)
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
 from cluster.api.jobs.request_to_job_groups import payload_of, to_ms
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import function_of, records_before_step
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_move
-from cluster.api.jobs.write_route_helpers import NO_ROOM, propose
+from cluster.api.jobs.write_route_helpers import CAPACITY_ERRORS, propose
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable.step_journal import (
-    OWN,
+    SELF_SAVED_KINDS,
     AdvanceFunctions,
     Await,
     Close,
@@ -48,7 +53,7 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.mailboxes.delivery import is_receive
-from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.shared_value_types import RetrySpec
 from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
@@ -58,31 +63,31 @@ from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
 
 routes = Routes("jobs")
 
-ANSWER_BYTES = 4 << 20
-TRIED_MAX = 1_000_000
-FAR_MS = 30 * 86_400_000
+PAGE_BYTES_MAX = 4 << 20
+TRIES_MAX = 1_000_000
+FAR_DEADLINE_ROUNDING_MS = 30 * 86_400_000
 KINDS = {
     "completed": records.COMPLETED,
     "failed": records.FAILED,
     "tried": records.TRIED,
     "clean_up": records.CLEAN_UP,
 }
-SHOWN = {
+KIND_AND_STATUS = {
     records.COMPLETED: ("step", "completed"),
     records.FAILED: ("step", "failed"),
     records.TRIED: ("step", "retrying"),
     records.SLEPT: ("sleep", "completed"),
     records.RECEIVED: ("event", "completed"),
-    records.MISSED: ("event", "missed"),
+    records.WAIT_TIMED_OUT: ("event", "missed"),
     records.ENDED: ("job", "completed"),
-    records.BROKEN: ("job", "failed"),
+    records.JOB_UNSUCCESSFUL: ("job", "failed"),
     records.ANSWER: ("question", "completed"),
-    records.SILENCE: ("question", "missed"),
+    records.QUESTION_TIMED_OUT: ("question", "missed"),
     records.CLEAN_UP: ("clean_up", "completed"),
     records.CANCELLED: ("cancellation", "completed"),
 }
-AFTER_ALL = wire.STEPS_MAX + 1  # higher than any record number
-STEPS = (records.COMPLETED, records.FAILED, records.TRIED)
+AFTER_LAST_RECORD = wire.STEPS_MAX + 1  # higher than any record number
+STEP_RECORD_KINDS = (records.COMPLETED, records.FAILED, records.TRIED)
 _rng = random.SystemRandom()
 
 
@@ -100,51 +105,57 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
     require_level(services.raft.feature_level, LEVEL_10, "steps of functions need")
     worker_id = 0 if body.worker_id is None else parse_worker_id(body.worker_id)
     proposed, answers = list[tuple[int, JournalOperation]](), [wire.MoveAnswer()] * len(body.moves)
-    faulty = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
+    rejected_jobs = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
     codes, now_ms = list[int](), services.raft.now_ms
 
     async def propose_so_far() -> None:
         moves = [operation for _, operation in proposed[len(codes) :]]
         outcome = await _propose_moves(services, worker_id, moves)
-        faulty.update(
+        rejected_jobs.update(
             operation.job_id for operation, code in zip(moves, outcome, strict=True) if code
         )
         codes.extend(outcome)
-        await rooms.aclose()
+        await reservations.aclose()
 
-    async with AsyncExitStack() as rooms:
-        for place, move in enumerate(body.moves):
+    async with AsyncExitStack() as reservations:
+        for position, move in enumerate(body.moves):
             # A call is checked even after a rejection. Otherwise, if a thousand calls found the
             # queue full, all but the first would be resent at once, a thousand times over.
-            if (job_id := parse_job_id(move.job_id)) in faulty and move.kind != "call":
-                answers[place] = refused(Rejected.AFTER_REFUSED)
+            if (job_id := parse_job_id(move.job_id)) in rejected_jobs and move.kind != "call":
+                answers[position] = rejected_move_answer(Rejected.AFTER_REFUSED)
                 continue
             try:
-                command, pause_ms, quotas = await _prepared(services, job_id, move, now_ms)
+                command, pause_ms, quotas = await _prepare_move(services, job_id, move, now_ms)
                 if quotas:
                     if not services.quota_reservations.has_room(quotas):
                         await propose_so_far()  # Otherwise it may wait for quota that it holds.
-                    await rooms.enter_async_context(services.quota_reservations.reserved(quotas))
+                    await reservations.enter_async_context(
+                        services.quota_reservations.reserved(quotas)
+                    )
             except ProblemError as problem:
-                if problem.code not in NO_ROOM or not _is_already_saved(services, job_id, move):
-                    answers[place] = wire.MoveAnswer(problem.code, problem.detail)
-                    faulty.add(job_id)
+                if problem.code not in CAPACITY_ERRORS or not _is_already_saved(
+                    services, job_id, move
+                ):
+                    answers[position] = wire.MoveAnswer(problem.code, problem.detail)
+                    rejected_jobs.add(job_id)
                 continue
-            if job_id in faulty:
-                answers[place] = refused(Rejected.AFTER_REFUSED)
+            if job_id in rejected_jobs:
+                answers[position] = rejected_move_answer(Rejected.AFTER_REFUSED)
                 continue
-            answers[place] = wire.MoveAnswer(seconds=pause_ms / 1000)
-            proposed.append((place, command))
+            answers[position] = wire.MoveAnswer(seconds=pause_ms / 1000)
+            proposed.append((position, command))
         await propose_so_far()
     saved = dict[int, list[int]]()  # the positions of the saved records, by job
-    for (place, operation), code in zip(proposed, codes, strict=True):
+    for (position, operation), code in zip(proposed, codes, strict=True):
         if code == Rejected.JOB_OVER:
-            answers[place] = await retry_call_with_history(services, worker_id, body.moves[place])
+            answers[position] = await retry_call_with_history(
+                services, worker_id, body.moves[position]
+            )
         elif code:
-            answers[place] = refused(code)
+            answers[position] = rejected_move_answer(code)
         elif isinstance(operation, Save):
-            saved.setdefault(operation.job_id, []).append(place)
-    _number(services, saved, answers)
+            saved.setdefault(operation.job_id, []).append(position)
+    _add_record_numbers(services, saved, answers)
     return wire.MovesAnswer(answers)
 
 
@@ -156,25 +167,25 @@ def _is_already_saved(services: Services, job_id: int, move: wire.Move) -> bool:
     return row is not None and row.attempt == move.attempt and move.number <= row.move_number
 
 
-def _number(
+def _add_record_numbers(
     services: Services, saved: Mapping[int, list[int]], answers: list[wire.MoveAnswer]
 ) -> None:
     """Adds the record number of each saved step to its result. A function sends one request at a
     time, so these are the last records that it saved itself."""
-    for job_id, places in saved.items():
-        number, pause = AFTER_ALL, services.step_capacity.pause_seconds(job_id)
-        for place in reversed(places):
-            number = last_own(services, job_id, number)
-            answers[place] = replace(answers[place], number=number, room_pause_seconds=pause)
+    for job_id, positions in saved.items():
+        number, pause = AFTER_LAST_RECORD, services.step_capacity.pause_seconds(job_id)
+        for position in reversed(positions):
+            number = last_own_record(services, job_id, number)
+            answers[position] = replace(answers[position], number=number, room_pause_seconds=pause)
 
 
-def last_own(services: Services, job_id: int, before: int) -> int:
+def last_own_record(services: Services, job_id: int, before: int) -> int:
     """Returns the number of the last record below `before` that the function saved itself (as
     opposed to an event or a child's result), or 0."""
     row = services.raft.state.tables.functions.find(job_id)
-    ended = row.records if row is not None else ()
-    number = max(min(before - 1, len(ended)), 0)
-    while number and ended[number - 1].kind not in OWN:
+    saved_records = row.records if row is not None else ()
+    number = max(min(before - 1, len(saved_records)), 0)
+    while number and saved_records[number - 1].kind not in SELF_SAVED_KINDS:
         number -= 1
     return number
 
@@ -185,20 +196,20 @@ async def _propose_moves(
     if not moves:
         return []
     command = AdvanceFunctions(worker_id, [*moves])
-    called = [
+    child_groups = [
         move.groups[0] for move in moves if isinstance(move, records.Call) and move.keys is None
     ]
-    if not called:
+    if not child_groups:
         outcome: PerJob = await propose(services, command)
         return outcome.codes
-    result = await services.submissions.submit_calls(command, called)
+    result = await services.submissions.submit_calls(command, child_groups)
     if isinstance(result, Rejected):
         raise refusal(result, about=command)
     assert isinstance(result, PerJob)
     return result.codes
 
 
-async def _prepared(
+async def _prepare_move(
     services: Services, job_id: int, move: wire.Move, now_ms: int
 ) -> tuple[JournalOperation, int, Sequence[Quota]]:
     """Validates a move. Returns its log record, the retry delay in ms, and the quotas to reserve.
@@ -207,15 +218,15 @@ async def _prepared(
     if job is None or not PRINCIPAL.get().sees(job.spec_row.spec.queue):
         raise ProblemError("unknown_job", "no running job has this id")
     if len(bytes(move.name)) > wire.NAME_BYTES_MAX:
-        outcome = f"the name of a step has at most {wire.NAME_BYTES_MAX} bytes"
-        raise ProblemError("payload_too_large", outcome)
+        message = f"the name of a step has at most {wire.NAME_BYTES_MAX} bytes"
+        raise ProblemError("payload_too_large", message)
     try:
         json.decode(move.name)
     except DecodeError as error:
-        outcome = f"the name of this step cannot be read ({error}): use a string as its name"
-        raise ProblemError("validation", outcome) from None
-    if outcome := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
-        raise ProblemError("payload_too_large", outcome)
+        message = f"the name of this step cannot be read ({error}): use a string as its name"
+        raise ProblemError("validation", message) from None
+    if message := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
+        raise ProblemError("payload_too_large", message)
     if move.kind in MAILBOX_KINDS:
         return mailbox_move(services, now_ms, job_id, move), 0, ()
     spec = job.spec_row.spec
@@ -225,54 +236,60 @@ async def _prepared(
         with as_job(services, spec.queue, job_id):
             move = await with_data_quoted(services, spec, job.payload, move)
     if move.kind == "call":
-        called, quotas = await call_of(services, spec.queue, move)
-        return called, 0, quotas
+        child_call, quotas = await call_of(services, spec.queue, move)
+        return child_call, 0, quotas
     with as_job(services, spec.queue, job_id):
         if move.question is not None:
             questions.require_askable(services, move.question)
-        return *_command(services, now_ms, job_id, spec.retry, move), ()
+        return *_operation_of(services, now_ms, job_id, spec.retry, move), ()
 
 
-def _command(
+def _operation_of(
     services: Services, now_ms: int, job_id: int, retry: RetrySpec, move: wire.Move
 ) -> tuple[JournalOperation, int]:
     """Converts a move to its log record. Also returns the retry delay of a failed step in ms."""
-    who = job_id, move.attempt, move.number
+    move_identity = job_id, move.attempt, move.number
     name, took_ms = bytes(move.name), to_ms(move.seconds)
     if move.kind == "leave":
         if move.seconds >= wire.WAIT_SECONDS_MAX:  # The function has no deadline of its own.
-            now_ms -= now_ms % FAR_MS  # Rounding lets thousands of jobs share one timer.
-        return Leave(*who, move.known, now_ms + took_ms), 0
+            now_ms -= (
+                now_ms % FAR_DEADLINE_ROUNDING_MS
+            )  # Rounding lets thousands of jobs share one timer.
+        return Leave(*move_identity, move.known, now_ms + took_ms), 0
     if move.kind == "wait":
         events = tuple(map(with_tenant, move.events))
-        if any(name.startswith(MAILBOX) for name in events):
+        if any(name.startswith(TOPIC_PREFIX) for name in events):
             raise ProblemError("validation", "The name of an event must be printable.")
         wait = Wait(move.wait, name, now_ms + took_ms if took_ms else 0, events, move.began)
-        return Await(*who, wait, questions.question_of(move.question)), 0
+        return Await(*move_identity, wait, questions.question_of(move.question)), 0
     if move.kind == "close":
-        return Close(*who, move.wait), 0
+        return Close(*move_identity, move.wait), 0
     if move.kind == "again":
-        return Renew(*who, payload_of(move.value, services.settings)), 0
+        return Renew(*move_identity, payload_of(move.value, services.settings)), 0
     value = ABSENT if move.value is UNSET else bytes(move.value)
     if move.kind in ("sleep", "slept"):
         record = Record(name, records.SLEPT, value, move.began, now_ms + took_ms, took_ms)
-        return Save(*who, record), 0
+        return Save(*move_identity, record), 0
     if move.kind == "missed":
         row = services.raft.state.tables.functions.find(job_id)
-        ended = None if row is None else row.wait(move.wait)
-        kind = records.SILENCE if ended is not None and ended.question else records.MISSED
+        expired_wait = None if row is None else row.wait(move.wait)
+        kind = (
+            records.QUESTION_TIMED_OUT
+            if expired_wait is not None and expired_wait.question
+            else records.WAIT_TIMED_OUT
+        )
         record = Record(name, kind, b"", move.began, now_ms, took_ms)
-        return Save(*who, record, move.wait), 0
+        return Save(*move_identity, record, move.wait), 0
     pause_ms = 0
     if move.kind == "tried":
         pause_ms = _pause_ms(retry, move.known) if move.pause is None else to_ms(move.pause)
     record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
-    return Save(*who, record), pause_ms
+    return Save(*move_identity, record), pause_ms
 
 
 def _pause_ms(retry: RetrySpec, failures: int) -> int:
     """Returns the delay before a step's next try, according to the job's retry policy."""
-    tries = min(max(failures, 1), TRIED_MAX)
+    tries = min(max(failures, 1), TRIES_MAX)
     return retry_delay_ms(retry.strategy, tries, retry.base_ms, retry.max_ms, retry.jitter, _rng)
 
 
@@ -293,7 +310,7 @@ class StepsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     "GET",
     "/v1/jobs/{job_id}/steps",
     "Show the steps of a durable function, and what it waits for",
-    need=CONTENTS,
+    need=READ_QUEUE_PAYLOADS,
 )
 async def get_steps(call: Call[None, StepsQuery]) -> wire.StepsAnswer:
     """Steps are listed in the order in which they ended, followed by the open waits."""
@@ -306,31 +323,37 @@ async def get_steps(call: Call[None, StepsQuery]) -> wire.StepsAnswer:
     row, query = replace(row), replace(call.query, after=after)  # The row may change meanwhile.
     page = await with_values(_page(row, query))
     with as_job(services, view.spec.queue, view.id):  # shows event names without the tenant
-        return _answer(services, view, row, after, page)
+        return _steps_answer(services, view, row, after, page)
 
 
 def _page(row: Function, query: StepsQuery) -> list[Record]:
     """Returns the records for one page, limited by count and by size."""
     page, size = list[Record](), 0
     for stored in row.records[query.after :]:
-        record = replace(stored, value=b"") if query.news and stored.kind in STEPS else stored
+        record = (
+            replace(stored, value=b"")
+            if query.news and stored.kind in STEP_RECORD_KINDS
+            else stored
+        )
         size += record.size
-        if page and (size > ANSWER_BYTES or len(page) == query.limit):
+        if page and (size > PAGE_BYTES_MAX or len(page) == query.limit):
             break
         page.append(record)
     return page
 
 
-def _answer(
+def _steps_answer(
     services: Services, view: JobView, row: Function, after: int, page: list[Record]
 ) -> wire.StepsAnswer:
     tables, now_ms = services.raft.state.tables, services.raft.now_ms
-    is_over = lifecycle.is_finished(view.state)
-    ended = [_ended(each, n, now_ms, is_over=is_over) for n, each in enumerate(page, after + 1)]
-    last = after + len(ended)
+    is_finished = lifecycle.is_finished(view.state)
+    steps = [
+        _record_view(each, n, now_ms, is_over=is_finished) for n, each in enumerate(page, after + 1)
+    ]
+    last = after + len(steps)
     is_last = last >= len(row.records)
     return wire.StepsAnswer(
-        [*ended, *(_waiting(row.waits, now_ms) if is_last else ())],
+        [*steps, *(_wait_views(row.waits, now_ms) if is_last else ())],
         None if is_last else str(last),
         time_field(view.created_ms),
         row.restarts,
@@ -338,40 +361,40 @@ def _answer(
         [each.number for each in view.attempts or () if each.log],
         view.id in tables.stopping.by_job,
         room_pause_seconds=services.step_capacity.pause_seconds(view.id),
-        has_stopping_calls=bool(tables.callers.stopping_of(view.id)),
+        has_stopping_calls=bool(tables.callers.stopping_calls(view.id)),
     )
 
 
 def has_holds(services: Services, view: JobView) -> bool:
     """Returns whether the running job holds a lock, key or limit that other jobs may wait for."""
     state = services.raft.state
-    is_alone = (
+    has_no_locks_or_keys = (
         state.tables.lock_queues.get(view.id) is None and view.id not in state.tables.job_keys.jobs
     )
-    return not is_alone or wait_reasons.takes_place(state, view)
+    return not has_no_locks_or_keys or wait_reasons.has_concurrency_limit(state, view)
 
 
-def _ended(record: Record, number: int, now_ms: int, *, is_over: bool) -> wire.StepView:
-    kind, status = SHOWN[record.kind]
-    is_ahead = record.kind in (records.SLEPT, records.TRIED) and record.at_ms > now_ms
-    if is_ahead and kind == "sleep":
+def _record_view(record: Record, number: int, now_ms: int, *, is_over: bool) -> wire.StepView:
+    kind, status = KIND_AND_STATUS[record.kind]
+    is_in_future = record.kind in (records.SLEPT, records.TRIED) and record.at_ms > now_ms
+    if is_in_future and kind == "sleep":
         status = "cancelled" if is_over else "waiting"
     value = bytes(record.value)
-    is_answer, is_message = record.kind == records.ANSWER, record.event.startswith(MAILBOX)
+    is_answer, is_message = record.kind == records.ANSWER, record.event.startswith(TOPIC_PREFIX)
     return wire.StepView(
         Raw(record.name), "message" if is_message else kind, status, number,
         record.began, Raw(value if value not in (b"", ABSENT) else b"null"),
         None if is_answer else _event_name(record.event) or None, record.attempt,
         record.took_ms / 1000,
-        None if is_ahead else time_field(record.at_ms),
-        time_field(record.at_ms) if is_ahead else None,
-        (record.at_ms - now_ms) / 1000 if is_ahead else None,
+        None if is_in_future else time_field(record.at_ms),
+        time_field(record.at_ms) if is_in_future else None,
+        (record.at_ms - now_ms) / 1000 if is_in_future else None,
         by=record.event if is_answer else None,
         message_id=str(record.event_number) if is_message else None,
     )  # fmt: skip
 
 
-def _waiting(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
+def _wait_views(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
     for wait in waits:
         yield wire.StepView(
             Raw(wait.name), _kind_of(wait), "waiting", wait.number, wait.began,
@@ -384,7 +407,9 @@ def _waiting(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
 
 def _event_name(name: str) -> str:
     """Returns the name of an event, or the topic of a message, as the function knows it."""
-    return name.removeprefix(MAILBOX) if name.startswith(MAILBOX) else without_tenant(name)
+    return (
+        name.removeprefix(TOPIC_PREFIX) if name.startswith(TOPIC_PREFIX) else without_tenant(name)
+    )
 
 
 def _kind_of(wait: Wait) -> str:

@@ -16,7 +16,7 @@ from cluster.api.access.queue_scope import request_key_of
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import JOBS_PATH, SubmissionHead
-from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, note_jobs, require_notes
 from cluster.api.jobs.declared_task_defaults import (
     given_options,
@@ -24,11 +24,11 @@ from cluster.api.jobs.declared_task_defaults import (
     spec_with_defaults,
 )
 from cluster.api.jobs.description_and_metadata import KeysAndNotes, extras_of
-from cluster.api.jobs.keys_and_worker_requirements import needs_something
+from cluster.api.jobs.keys_and_worker_requirements import has_keys_or_requirements
 from cluster.api.jobs.many.batch_body import decode_batch
 from cluster.api.jobs.request_to_job_groups import decode_job, group_jobs, single_job_group
 from cluster.api.jobs.write_route_helpers import fingerprint_of
-from cluster.machine.base.yielding_generators import at_once, at_once_if_short
+from cluster.machine.base.yielding_generators import run_if_no_yield, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.description_and_metadata import NoteJobs
@@ -39,10 +39,10 @@ from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
 if TYPE_CHECKING:
     Submitting = asyncio.Future[Submitted | Rejected]
 
-UNLIKE_BYTES_MAX = 64 << 10  # A larger body takes the fast path only if it groups quickly.
+HETEROGENEOUS_BYTES_MAX = 64 << 10  # A larger body takes the fast path only if it groups quickly.
 # The groups, the first request of each group, and each job's keys and notes. An empty list of
 # groups means that the fast path cannot handle the request.
-Read = tuple[list[JobGroup], Sequence[JobRequest], Sequence[KeysOrNotes]]
+ParsedJobs = tuple[list[JobGroup], Sequence[JobRequest], Sequence[KeysOrNotes]]
 
 
 class FastSubmission(Struct, array_like=True):
@@ -71,7 +71,7 @@ def read_fast_submission(
         return None
     if body.find(EXPLICIT_SECRET) >= 0 or 0 in body[:4]:  # see `http.secret_references_in_body`
         return None
-    read = _read_single_job if head.path == JOBS_PATH else _batch
+    read = _read_single_job if head.path == JOBS_PATH else _read_batch
     groups, requests, extras = read(body, now_ms, settings)
     for each in extras:
         if each is not None and not (type(each) is KeysAndNotes and each.keys is None):
@@ -88,17 +88,23 @@ def read_fast_submission(
     return FastSubmission(head, groups, len(body), fingerprint, notes, given)
 
 
-def _read_single_job(body: bytes, now_ms: int, settings: Settings) -> Read:
+def _read_single_job(body: bytes, now_ms: int, settings: Settings) -> ParsedJobs:
     request = decode_job(body, None)
-    if request.schedule is not None or request.unique_key is not None or needs_something(request):
+    if (
+        request.schedule is not None
+        or request.unique_key is not None
+        or has_keys_or_requirements(request)
+    ):
         return [], (), ()
     return [single_job_group(request, now_ms, settings)], [request], [extras_of(request)]
 
 
-def _batch(body: bytes, now_ms: int, settings: Settings) -> Read:
-    items, _ = at_once(decode_batch(body, None, BODY_BYTES_MAX + settings.payload_max_bytes))
+def _read_batch(body: bytes, now_ms: int, settings: Settings) -> ParsedJobs:
+    items, _ = run_to_end(decode_batch(body, None, BODY_BYTES_MAX + settings.payload_max_bytes))
     grouping = group_jobs(items, now_ms, settings)
-    grouped = at_once(grouping) if len(body) <= UNLIKE_BYTES_MAX else at_once_if_short(grouping)
+    grouped = (
+        run_to_end(grouping) if len(body) <= HETEROGENEOUS_BYTES_MAX else run_if_no_yield(grouping)
+    )
     if grouped is None or grouped.errors:
         return [], (), ()
     extras = [*map(grouped.keys.get, grouped.accepted)] if grouped.keys else ()
@@ -110,20 +116,22 @@ def fill_defaults(services: Services, submission: FastSubmission) -> bool:
     can do so. Raises KeyMissing."""
     if submission.given is None or not has_declarations(services):
         return True
-    for place, (group, given) in enumerate(zip(submission.groups, submission.given, strict=True)):
-        spec = spec_with_defaults(services, group.spec, given)
+    for position, (group, explicit_options) in enumerate(
+        zip(submission.groups, submission.given, strict=True)
+    ):
+        spec = spec_with_defaults(services, group.spec, explicit_options)
         if spec is None:
             return False
-        submission.groups[place] = replace(group, spec=spec)
+        submission.groups[position] = replace(group, spec=spec)
     return True
 
 
 def submit_fast(services: Services, submission: FastSubmission) -> Submitting:
     """Admits and proposes the jobs, and returns a future for the result. If this function raises an
     exception, nothing was submitted."""
-    wanted = wanted_by(submission.groups)
-    admit(services, wanted)
-    quotas = quotas_of(services, sum(wanted.values()), wanted)
+    jobs_by_queue = count_by_queue(submission.groups)
+    admit(services, jobs_by_queue)
+    quotas = quotas_of(services, sum(jobs_by_queue.values()), jobs_by_queue)
     if not quotas:
         return _propose(services, submission)
     # The ordinary route waits for the quota.

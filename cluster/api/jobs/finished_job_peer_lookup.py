@@ -25,8 +25,8 @@ from cluster.consensus_settings import api_url
 from cluster.history.transfer.gaps import subtract_ranges
 from quorate.wire.bulk_operations import BulkAnswer, ItemResult
 
-ARCHIVE_SECONDS = 3.0  # enough for a linearizable read and one disk lookup
-ASKED_BY = "X-Quorate-Archive-Of"  # marks a peer's request, which is not forwarded again
+PEER_TIMEOUT_S = 3.0  # enough for a linearizable read and one disk lookup
+PEER_LOOKUP_HEADER = "X-Quorate-Archive-Of"  # marks a peer's request, which is not forwarded again
 SAFE_METHODS = frozenset(("GET", "HEAD"))
 
 _decode_items = msgspec.json.Decoder(BulkAnswer).decode
@@ -67,24 +67,24 @@ async def answer_from_peers(
 ) -> web.Response:
     """Builds the response from another node's history. Raises `missing` if no node has the job, and
     history_unavailable if a node that may have it does not respond."""
-    if ASKED_BY in request.headers:
+    if PEER_LOOKUP_HEADER in request.headers:
         raise missing
     path = request.rel_url.raw_path_qs
     if isinstance(missing, AppliedButNotLocalError):
         path = missing.path
     elif request.method not in SAFE_METHODS:
         path = f"/v1/jobs/{request.match_info['job_id']}"
-    silent = []
+    unresponsive = []
     for peer in services.raft.consensus.peers():
-        reply = await _ask(request, services, session, peer, "GET", path)
+        reply = await _request_peer(request, services, session, peer, "GET", path)
         if reply.status == 200:
             return _response_from_peer(request, missing, reply)
         if reply.status != 404:
-            silent.append(reply.member_id)
-    if who := _members_that_may_have_it(services, silent):
+            unresponsive.append(reply.member_id)
+    if member_names := _members_that_may_have_it(services, unresponsive):
         if isinstance(missing, AppliedButNotLocalError):
             raise outcome_unknown()
-        raise _history_unavailable(who)
+        raise _history_unavailable(member_names)
     raise missing
 
 
@@ -104,32 +104,34 @@ def _response_from_peer(
     )
 
 
-async def statuses(
+async def statuses_from_peers(
     request: web.Request, services: Services, session: aiohttp.ClientSession, ids: Sequence[str]
 ) -> dict[str, ItemResult]:
     """Asks the other nodes for the status of jobs that this node lacks. Jobs that no node has are
     omitted, or get history_unavailable if a node that may have them does not respond."""
     found: dict[str, ItemResult] = {}
-    if ASKED_BY in request.headers:
+    if PEER_LOOKUP_HEADER in request.headers:
         return found
-    left, silent = list(ids), []
+    remaining, unresponsive = list(ids), []
     for peer in services.raft.consensus.peers():
-        body = encode_json({"ids": left})
-        reply = await _ask(request, services, session, peer, "POST", "/v1/jobs/status", body)
+        body = encode_json({"ids": remaining})
+        reply = await _request_peer(
+            request, services, session, peer, "POST", "/v1/jobs/status", body
+        )
         if reply.status != 200:
-            silent.append(reply.member_id)
+            unresponsive.append(reply.member_id)
             continue
         found |= {item.id: item for item in _decode_items(reply.body).items if item.ok}
-        left = [job_id for job_id in left if job_id not in found]
-        if not left:
+        remaining = [job_id for job_id in remaining if job_id not in found]
+        if not remaining:
             return found
-    if who := _members_that_may_have_it(services, silent):
-        why = _history_unavailable(who)
-        found |= {i: ItemResult(i, False, None, why.code, why.detail) for i in left}
+    if member_names := _members_that_may_have_it(services, unresponsive):
+        problem = _history_unavailable(member_names)
+        found |= {i: ItemResult(i, False, None, problem.code, problem.detail) for i in remaining}
     return found
 
 
-async def _ask(
+async def _request_peer(
     request: web.Request,
     services: Services,
     session: aiohttp.ClientSession,
@@ -138,38 +140,40 @@ async def _ask(
     path: str,
     body: bytes | None = None,
 ) -> PeerResponse:
-    nothing = PeerResponse(peer.id, 0)
+    no_response = PeerResponse(peer.id, 0)
     if not (peer.connected and "http" in peer.meta):
-        return nothing
+        return no_response
     # The peer authenticates the caller's API key too, and applies its permissions.
     headers = {name: request.headers[name] for name in KEY_HEADERS if name in request.headers}
-    headers[ASKED_BY] = services.raft.node_id
+    headers[PEER_LOOKUP_HEADER] = services.raft.node_id
     if body is not None:
         headers["Content-Type"] = "application/json"
     # The read must be linearizable, or a lagging peer would show the job as unfinished.
     url = URL(api_url(peer.meta) + path, encoded=True)
     url = url.update_query(consistency="linearizable")
-    timeout = aiohttp.ClientTimeout(total=ARCHIVE_SECONDS)
+    timeout = aiohttp.ClientTimeout(total=PEER_TIMEOUT_S)
     try:
         async with session.request(
             method, url, data=body, headers=headers, timeout=timeout
-        ) as answer:
-            kind = answer.headers.get("Content-Type", "application/json")
-            return PeerResponse(peer.id, answer.status, kind, await answer.read())
+        ) as response:
+            content_type = response.headers.get("Content-Type", "application/json")
+            return PeerResponse(peer.id, response.status, content_type, await response.read())
     except (aiohttp.ClientError, TimeoutError, OSError):
-        return nothing
+        return no_response
 
 
-def _members_that_may_have_it(services: Services, silent: Sequence[str]) -> str:
+def _members_that_may_have_it(services: Services, unresponsive: Sequence[str]) -> str:
     """Names the unresponsive members that may have the history which this node lacks."""
-    lacks = [gap.entries for gap in services.history.lacks]
-    known = services.fetcher.known_to_lack
-    return ", ".join(member for member in silent if subtract_ranges(lacks, known(member)))
+    gaps = [gap.entries for gap in services.history.gaps]
+    known_to_lack = services.fetcher.known_to_lack
+    return ", ".join(
+        member for member in unresponsive if subtract_ranges(gaps, known_to_lack(member))
+    )
 
 
-def _history_unavailable(who: str) -> ProblemError:
+def _history_unavailable(member_names: str) -> ProblemError:
     return ProblemError(
         "history_unavailable",
-        f"this node's history is incomplete, and {who}, which may have the job, does not "
+        f"this node's history is incomplete, and {member_names}, which may have the job, does not "
         "answer; try again later",
     )

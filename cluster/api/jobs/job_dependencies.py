@@ -23,24 +23,26 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import cause_text
 from cluster.machine.jobs.links.commands import DatedGroup, Dependency, LinkedGroup, SubmitDated
 
-CHECKS_MAX = 5  # A dependency may end between the lookup and the commit, which forces a retry.
+LOOKUP_TRIES_MAX = (
+    5  # A dependency may end between the lookup and the commit, which forces a retry.
+)
 
 
 class UnknownJobs(ProblemError):
     """Some submitted jobs depend on unknown jobs, so no job was created. Holds the error of each
     such job by its position in the submission."""
 
-    def __init__(self, refused: Mapping[int, ProblemError]) -> None:
-        first = next(iter(refused.values()))
+    def __init__(self, errors: Mapping[int, ProblemError]) -> None:
+        first = next(iter(errors.values()))
         super().__init__(first.code, first.detail, pointer=first.pointer)
-        self._refused = refused
+        self._errors = errors
 
-    def errors_at(self, pointer: str, places: Sequence[int]) -> ProblemError:
-        """Returns the errors with JSON pointers into the request's list at `pointer`. `places` maps
-        positions in the submission to positions in that list."""
+    def errors_at(self, pointer: str, positions: Sequence[int]) -> ProblemError:
+        """Returns the errors with JSON pointers into the request's list at `pointer`. `positions`
+        maps positions in the submission to positions in that list."""
         first, *others = (
-            PointedError(f"{pointer}/{places[number]}{problem.pointer}", problem.detail)
-            for number, problem in self._refused.items()
+            PointedError(f"{pointer}/{positions[number]}{problem.pointer}", problem.detail)
+            for number, problem in self._errors.items()
         )
         return ProblemError(self.code, first.detail, pointer=first.pointer, others=others)
 
@@ -54,13 +56,15 @@ async def submit_linked(
     """Create the jobs of all groups in one command. Raises ProblemError."""
     require_links(services)
     result: Result = Rejected.FINISHED
-    for _ in range(CHECKS_MAX):
-        known: dict[int, Dependency] = {}
+    for _ in range(LOOKUP_TRIES_MAX):
+        dependencies_by_id: dict[int, Dependency] = {}
         resolved, slices = list[LinkedGroup](), Slices(services.clock)
         count, unknown = 0, dict[int, ProblemError]()
         for group in groups:
             try:
-                resolved.append(await with_known_jobs(services, group, known))
+                resolved.append(
+                    await with_resolved_dependencies(services, group, dependencies_by_id)
+                )
             except ProblemError as problem:
                 unknown |= dict.fromkeys(range(count, count + len(group.payloads)), problem)
             count += len(group.payloads)
@@ -101,8 +105,8 @@ def require_links(services: Services) -> None:
     )
 
 
-async def with_known_jobs(
-    services: Services, group: JobGroup, known: dict[int, Dependency]
+async def with_resolved_dependencies(
+    services: Services, group: JobGroup, dependencies_by_id: dict[int, Dependency]
 ) -> LinkedGroup:
     """Returns the group as a `LinkedGroup`, with the outcomes of its finished dependencies and
     without a logical time."""
@@ -113,17 +117,23 @@ async def with_known_jobs(
         group = LinkedGroup(*astuple(group)[:-1])
     if not group.depends_on:
         return group
-    for place, each in enumerate(group.depends_on):
-        if each.job_id not in known:
-            known[each.job_id] = await _resolve_dependency(services, each.job_id, place)
-    return replace(group, depends_on=tuple(known[each.job_id] for each in group.depends_on))
+    for position, each in enumerate(group.depends_on):
+        if each.job_id not in dependencies_by_id:
+            dependencies_by_id[each.job_id] = await _resolve_dependency(
+                services, each.job_id, position
+            )
+    return replace(
+        group, depends_on=tuple(dependencies_by_id[each.job_id] for each in group.depends_on)
+    )
 
 
-async def _resolve_dependency(services: Services, job_id: int, place: int) -> Dependency:
+async def _resolve_dependency(services: Services, job_id: int, position: int) -> Dependency:
     try:
         view = await find_job(services, job_id)
     except ProblemError as problem:
-        raise ProblemError("validation", problem.detail, pointer=f"/depends_on/{place}") from None
+        raise ProblemError(
+            "validation", problem.detail, pointer=f"/depends_on/{position}"
+        ) from None
     if not lifecycle.is_finished(view.state):
         return Dependency(job_id)
     status = lifecycle.STATUS[view.state]

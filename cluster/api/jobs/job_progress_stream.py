@@ -17,9 +17,9 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.workers.stream_chunks import KEPT_S, START, BufferedStream, Place
+from cluster.actors.workers.stream_chunks import RETENTION_S, START, BufferedStream, ChunkPosition
 from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.access.role_permissions import CONTENTS
+from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS
 from cluster.api.endpoint_framework import Call, Header, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
@@ -32,7 +32,7 @@ from quorate.wire.parsing.log_tail_diff import added, added_since, place
 routes = Routes("jobs")
 
 POLL_SECONDS = 0.25  # The end of the job is sent without waiting for the next poll.
-SILENT_SECONDS = 15.0  # idle time before a keep-alive comment is sent
+KEEPALIVE_SECONDS = 15.0  # idle time before a keep-alive comment is sent
 LATE_SECONDS = 30.0  # A client that reads nothing for this long is disconnected.
 STREAM_SECONDS_MAX = 600.0  # After this time the stream ends and the client reconnects.
 END = "end"
@@ -67,17 +67,19 @@ class JobEvents:
     def __init__(self, last_id: str = "") -> None:
         self._state: dict[str, Any] = {}
         self._progress: Any = None
-        self._texts: dict[int, str] = {}
-        self._places: dict[int, str] = {}
+        self._log_texts: dict[int, str] = {}
+        self._log_positions: dict[int, str] = {}
         self.place = START  # the position in the chunk stream
         first, _, rest = last_id.partition("-")
         if first.startswith("p"):
-            self.place, last_id = _place_in(first[1:]), rest
+            self.place, last_id = _parse_position(first[1:]), rest
         for each in last_id.split("-")[-ATTEMPTS_IN_ID:]:
-            attempt, _, at = each.partition(".")
+            attempt, _, log_position = each.partition(".")
             if _is_number(attempt):
-                self._places[int(attempt)] = at
-        self._seen_before = min(self._places, default=0)  # earlier logs were already sent
+                self._log_positions[int(attempt)] = log_position
+        self._first_unsent_attempt = min(
+            self._log_positions, default=0
+        )  # earlier logs were already sent
 
     def new_events(self, services: Services, view: JobView) -> Iterator[bytes]:
         """Yields events for new state, progress and log text, and for the end of the job."""
@@ -90,33 +92,33 @@ class JobEvents:
             self._progress = job.progress
             yield self.event("progress", job.progress)
         for attempt, text in sorted(log_texts(services, view).items()):
-            if attempt in self._texts:
-                new = added(self._texts[attempt], text)
-            elif attempt in self._places:
-                new = added_since(self._places[attempt], text)
+            if attempt in self._log_texts:
+                new = added(self._log_texts[attempt], text)
+            elif attempt in self._log_positions:
+                new = added_since(self._log_positions[attempt], text)
             else:
-                new = text if attempt >= self._seen_before else ""
-            if text != self._texts.get(attempt):
-                self._texts[attempt], self._places[attempt] = text, place(text)
+                new = text if attempt >= self._first_unsent_attempt else ""
+            if text != self._log_texts.get(attempt):
+                self._log_texts[attempt], self._log_positions[attempt] = text, place(text)
             if new := new.removeprefix("\n").removesuffix("\n"):
                 yield self.event("log", {"attempt": attempt, "text": new})
         if lifecycle.is_finished(view.state):
             yield self.event("end", job)
 
-    def chunk_events(self, sent: BufferedStream | None) -> bytes:
+    def chunk_events(self, buffer: BufferedStream | None) -> bytes:
         """Returns events for the next unsent chunks, or b"" if there are none."""
-        if sent is None or self.place >= sent.last:
+        if buffer is None or self.place >= buffer.last:
             return b""
-        text, self.place = sent.after(self.place, self._logs_in_id())
+        text, self.place = buffer.events_after(self.place, self._logs_in_id())
         return text
 
-    def move_to(self, place: Place) -> bytes:
+    def move_to(self, place: ChunkPosition) -> bytes:
         """Moves the chunk position and returns a bare event id that tells the client about it."""
         self.place = place
         return b"id: p%d.%d%b\n\n" % (*place, self._logs_in_id())
 
     def _logs_in_id(self) -> bytes:
-        last = sorted(self._places.items())[-ATTEMPTS_IN_ID:]
+        last = sorted(self._log_positions.items())[-ATTEMPTS_IN_ID:]
         return "".join(f"-{attempt}.{at}" for attempt, at in last).encode()
 
     def event(self, kind: str, data: Any) -> bytes:
@@ -132,7 +134,7 @@ def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) < DIGITS_MAX
 
 
-def _place_in(text: str) -> Place:
+def _parse_position(text: str) -> ChunkPosition:
     attempt, _, number = text.partition(".")
     return (int(attempt), int(number)) if _is_number(attempt) and _is_number(number) else START
 
@@ -142,9 +144,9 @@ def _place_in(text: str) -> Place:
     "/v1/jobs/{job_id}/events",
     "Stream a job's server-sent events: state, progress, log, piece, restart, gap, and "
     "end with the finished job",
-    need=CONTENTS,
-    gives="text/event-stream",
-    forward_timeout_s=2 * SILENT_SECONDS,
+    need=READ_QUEUE_PAYLOADS,
+    response_media_type="text/event-stream",
+    forward_timeout_s=2 * KEEPALIVE_SECONDS,
     headers=(LAST_EVENT,),
 )
 async def follow_job(call: Call[None, FollowQuery]) -> web.StreamResponse:
@@ -189,9 +191,9 @@ class EventWriter:
 
     async def run(self, view: JobView) -> None:
         services, loop = self._services, self._loop
-        ends_s, led = loop.time() + STREAM_SECONDS_MAX, services.raft.is_leader
-        with services.live.streams.reader(view.id) as news:
-            while services.raft.is_leader or not led:  # Stop if leadership is lost.
+        ends_s, was_leader = loop.time() + STREAM_SECONDS_MAX, services.raft.is_leader
+        with services.live.streams.reader(view.id) as new_chunks:
+            while services.raft.is_leader or not was_leader:  # Stop if leadership is lost.
                 next_poll_s = loop.time() + POLL_SECONDS
                 self.limit.reschedule(next_poll_s + LATE_SECONDS)
                 has_ended = lifecycle.is_finished(view.state)
@@ -205,25 +207,25 @@ class EventWriter:
                         await self._write(decrypt_payload(services, text))
                 if has_ended or loop.time() >= ends_s or services.draining:
                     return
-                if loop.time() - self._last_write_s >= SILENT_SECONDS:
+                if loop.time() - self._last_write_s >= KEEPALIVE_SECONDS:
                     await self._write(b": nothing new\n\n")
-                await self._follow(view, news, next_poll_s)
+                await self._follow(view, new_chunks, next_poll_s)
                 view = await find_job(services, view.id)
 
     def skip_existing(self, view: JobView) -> None:
         """Skips the chunks that the job has sent so far."""
-        if (sent := self._sent(view)) is not None:
-            self._events.place = sent.last
+        if (buffer := self._buffer_of(view)) is not None:
+            self._events.place = buffer.last
 
-    async def _follow(self, view: JobView, news: asyncio.Event, until_s: float) -> None:
+    async def _follow(self, view: JobView, new_chunks: asyncio.Event, until_s: float) -> None:
         """Sends chunks as they arrive, until the next poll is due or the job ends."""
         jobs = self._services.raft.state.tables.jobs
         was_live = view.id in jobs
         while self._loop.time() < until_s and (view.id in jobs) == was_live:
-            timer = self._loop.call_at(until_s, news.set)
-            await news.wait()
+            timer = self._loop.call_at(until_s, new_chunks.set)
+            await new_chunks.wait()
             timer.cancel()
-            news.clear()
+            new_chunks.clear()
             await self._write_chunks(view)
 
     async def _write(self, text: bytes) -> None:
@@ -231,62 +233,78 @@ class EventWriter:
         self._last_write_s = self._loop.time()
 
     async def _write_chunks(self, view: JobView) -> None:
-        while text := self._past_end(view) or self._next_chunks(view):
+        while text := self._advance_attempt(view) or self._next_chunks(view):
             await self._write(text)
 
-    def _past_end(self, view: JobView) -> bytes:
+    def _advance_attempt(self, view: JobView) -> bytes:
         """If the client has every chunk of a finished attempt, returns an event id that moves it to
         the next attempt."""
         attempt, number = self._events.place
-        if not number or self._services.live.streams.ends_of(view.id).get(attempt) != number:
+        if (
+            not number
+            or self._services.live.streams.chunk_counts_of(view.id).get(attempt) != number
+        ):
             return b""
         return self._events.move_to((attempt + 1, 0))
 
     def _next_chunks(self, view: JobView) -> bytes:
-        sent, (attempt, number) = self._sent(view), self._events.place
-        board = self._services.live.streams
-        if sent is not None and number and sent.last[0] > attempt and not sent.known(attempt):
-            is_awaited = board.is_young and attempt not in board.ends_of(view.id)
-            if is_awaited and not sent.is_complete:
+        buffer, (attempt, number) = self._buffer_of(view), self._events.place
+        streams = self._services.live.streams
+        if (
+            buffer is not None
+            and number
+            and buffer.last[0] > attempt
+            and not buffer.last_chunk_number(attempt)
+        ):
+            is_awaited = streams.is_new_leader and attempt not in streams.chunk_counts_of(view.id)
+            if is_awaited and not buffer.is_complete:
                 return b""  # The worker of the reader's attempt may still report where it ended.
-        return self._events.chunk_events(sent)
+        return self._events.chunk_events(buffer)
 
-    def _sent(self, view: JobView) -> BufferedStream | None:
-        return self._services.live.streams.sent(view.id, view.worker_id, view.attempt)
+    def _buffer_of(self, view: JobView) -> BufferedStream | None:
+        return self._services.live.streams.stream_of(view.id, view.worker_id, view.attempt)
 
     def _may_lack_chunks(self, view: JobView) -> bool:
         """Returns whether the worker may still resend the job's last chunks to this new leader."""
         place = self._events.place
-        if place == START or place[0] > view.attempt or not self._services.live.streams.is_young:
+        if (
+            place == START
+            or place[0] > view.attempt
+            or not self._services.live.streams.is_new_leader
+        ):
             return False
-        sent = self._sent(view)
-        if sent is not None and place < sent.last:
+        buffer = self._buffer_of(view)
+        if buffer is not None and place < buffer.last:
             return True
-        if self._was_silent(view) and self._services.live.streams.has_led_since(view.finished_ms):
+        if self._missed_no_chunks(view) and self._services.live.streams.has_led_since(
+            view.finished_ms
+        ):
             return False
-        return sent is None or not (sent.is_complete or sent.over >= view.attempt)
+        return buffer is None or not (
+            buffer.is_complete or buffer.completed_attempt >= view.attempt
+        )
 
-    def _was_silent(self, view: JobView) -> bool:
+    def _missed_no_chunks(self, view: JobView) -> bool:
         """Returns whether the client is known to have missed no output chunks, because the job sent
         none after the last attempt that the client has in full. The job's worker is alive and would
         still have such chunks, but has reported none to this leader.
         """
         services, (attempt, number) = self._services, self._events.place
-        ends = services.live.streams.ends_of(view.id)
+        ends = services.live.streams.chunk_counts_of(view.id)
         if number or any(count for each, count in ends.items() if each >= attempt):
             return False
-        is_recent = services.raft.now_ms - view.finished_ms < KEPT_S * 1000
+        is_recent = services.raft.now_ms - view.finished_ms < RETENTION_S * 1000
         return is_recent and view.worker_id in services.raft.state.tables.workers
 
     def _final_events(self, view: JobView) -> Iterator[bytes]:
         """Yields the `gap` and `restart` events that must precede the `end` event."""
-        sent, place = self._sent(view), self._events.place
+        buffer, place = self._buffer_of(view), self._events.place
         if (
-            sent is None
+            buffer is None
             and place != START
             and place[0] <= view.attempt
-            and not self._was_silent(view)
+            and not self._missed_no_chunks(view)
         ):
             yield self._events.event("gap", {"pieces": None})
-        if sent is not None and sent.void_at_end(view.attempt):
+        if buffer is not None and buffer.void_at_end(view.attempt):
             yield self._events.event("restart", {})

@@ -11,9 +11,14 @@ from msgspec.structs import asdict, replace
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.created_by_tag import with_current_creator
-from cluster.api.access.queue_scope import only_own, require_queue
+from cluster.api.access.queue_scope import require_queue, restrict_to_visible
 from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
+from cluster.api.access.role_permissions import (
+    READ_QUEUE,
+    READ_QUEUE_PAYLOADS,
+    SUBMIT_JOBS,
+    SUBMIT_QUEUE,
+)
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, Empty, ExtraResponse, Query, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown, refusal, require_level
@@ -27,7 +32,7 @@ from cluster.api.jobs.finished_job_peer_lookup import (
     AppliedButNotLocalError,
     NotInLocalHistoryError,
 )
-from cluster.api.jobs.keys_and_worker_requirements import asked_release
+from cluster.api.jobs.keys_and_worker_requirements import requested_release
 from cluster.api.jobs.lookup_and_listing import (
     count_fitting_page,
     cut_to_preview,
@@ -38,7 +43,7 @@ from cluster.api.jobs.lookup_and_listing import (
     job_response,
     page,
     parse_job_id,
-    require_seen,
+    require_visible,
 )
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import (
@@ -50,15 +55,15 @@ from cluster.api.jobs.request_to_job_groups import (
 )
 from cluster.api.jobs.step_journal_queries import (
     add_waits,
+    copy_steps_command,
     function_of,
     records_before_step,
-    steps_for,
 )
-from cluster.api.jobs.unique_key_scoping import holders
+from cluster.api.jobs.unique_key_scoping import unique_key_holders
 from cluster.api.jobs.write_route_helpers import (
+    CAPACITY_ERRORS,
     IDEMPOTENCY_KEY,
     KEY_TTL,
-    NO_ROOM,
     RequestKey,
     earlier_result,
     ids_of,
@@ -69,7 +74,11 @@ from cluster.api.jobs.write_route_helpers import (
 )
 from cluster.api.schedules import schedule_routes
 from cluster.api.shared_query_types import JobsQuery, WaitQuery
-from cluster.api.undo.begin_undoable_operation import ASKED, UNDO, open_undo_if_requested
+from cluster.api.undo.begin_undoable_operation import (
+    UNDO,
+    UNDO_REQUEST_HEADER,
+    open_undo_if_requested,
+)
 from cluster.history import HistoryError
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_12
@@ -93,7 +102,7 @@ from quorate.wire.schedules import ScheduleView
 routes = Routes("jobs")
 
 # Errors that a repeated request can hit although the original request was accepted.
-TIME_DEPENDENT = NO_ROOM | {"validation"}
+TIME_DEPENDENT_ERRORS = CAPACITY_ERRORS | {"validation"}
 
 
 @routes.add(
@@ -103,7 +112,7 @@ TIME_DEPENDENT = NO_ROOM | {"validation"}
     need=SUBMIT_JOBS,
     answer=wire.JobView,
     status=201,
-    also=(
+    other_responses=(
         ExtraResponse(
             201, ScheduleView, "The request had `schedule`, and this schedule was created"
         ),
@@ -122,14 +131,18 @@ async def submit_job(call: Call[JobRequest, Query]) -> web.StreamResponse:
         group = single_job_group(request, services.clock.now_ms(), services.settings)
         result = await submit(services, [group], key, [extras_of(request)])
     except ProblemError as problem:
-        answered = await earlier_result(services, key) if problem.code in TIME_DEPENDENT else None
-        if answered is None:
+        earlier = (
+            await earlier_result(services, key) if problem.code in TIME_DEPENDENT_ERRORS else None
+        )
+        if earlier is None:
             raise
-        result = answered
-    return await created(services, result)
+        result = earlier
+    return await submission_response(services, result)
 
 
-async def created(services: Services, result: Submitted, prefix: str = "/v1/jobs") -> web.Response:
+async def submission_response(
+    services: Services, result: Submitted, prefix: str = "/v1/jobs"
+) -> web.Response:
     """Builds the response to a submission: 201 for a new job, or 200 for an existing job that holds
     the unique key. A repeated request gets the same status as the original."""
     job_id = ids_of(result)[0]
@@ -140,23 +153,27 @@ async def created(services: Services, result: Submitted, prefix: str = "/v1/jobs
         headers.update(REPLAYED)
     status = 200 if result.count == 0 else 201
     try:
-        shown = await fetch_job_response(services, job_id)
+        job_view = await fetch_job_response(services, job_id)
     except NotInLocalHistoryError:
         raise AppliedButNotLocalError(headers["Location"], status, headers) from None
     except HistoryError:
         raise outcome_unknown() from None
-    return respond(shown, status, headers)
+    return respond(job_view, status, headers)
 
 
-@routes.add("GET", "/v1/jobs", "List jobs, newest first", need=READ_QUEUE, past=True)
+@routes.add("GET", "/v1/jobs", "List jobs, newest first", need=READ_QUEUE, reads_history=True)
 async def list_jobs(call: Call[None, JobsQuery]) -> Page[wire.JobView]:
     query, services = call.query, call.services
-    noted = search_of(query.metadata, query.description)
-    wanted = JobFilter(query.status, with_tenant(query.queue), query.name, query.tag, notes=noted)
+    notes_search = search_of(query.metadata, query.description)
+    job_filter = JobFilter(
+        query.status, with_tenant(query.queue), query.name, query.tag, notes=notes_search
+    )
     if query.unique_key:
-        found, before_id = await _having_key(services, wanted, query.unique_key), 0
+        found, before_id = await _jobs_with_unique_key(services, job_filter, query.unique_key), 0
     else:
-        found, before_id = await page(services, wanted, decode_cursor(query.cursor), query.limit)
+        found, before_id = await page(
+            services, job_filter, decode_cursor(query.cursor), query.limit
+        )
     cut_to_preview(services, found, query.preview)
     if (count := count_fitting_page(found)) < len(found):
         found, before_id = found[:count], found[count - 1].id
@@ -165,19 +182,22 @@ async def list_jobs(call: Call[None, JobsQuery]) -> Page[wire.JobView]:
     return Page(items, encode_cursor(before_id) if before_id else None)
 
 
-async def _having_key(services: Services, wanted: JobFilter, key: str) -> list[JobView]:
-    if not wanted.name:
+async def _jobs_with_unique_key(
+    services: Services, job_filter: JobFilter, key: str
+) -> list[JobView]:
+    if not job_filter.name:
         raise validation_error("/name", "a unique_key belongs to a task, so `name` is required too")
     found = []
-    for job_id in holders(services, key, wanted.name, wanted.queue):
+    for job_id in unique_key_holders(services, key, job_filter.name, job_filter.queue):
         with suppress(ProblemError):  # The key may outlive the job's history entry.
             view = await find_job(services, job_id)
             found += (
                 [view]
-                if only_own(wanted).matches_spec(view.spec) and wanted.matches_notes(view.notes)
+                if restrict_to_visible(job_filter).matches_spec(view.spec)
+                and job_filter.matches_notes(view.notes)
                 else []
             )
-    return [view for view in found if wanted.status in ("", lifecycle.STATUS[view.state])]
+    return [view for view in found if job_filter.status in ("", lifecycle.STATUS[view.state])]
 
 
 async def wait_for(call: Call[None, WaitQuery], job_id: int) -> JobView:
@@ -196,23 +216,23 @@ async def wait_for(call: Call[None, WaitQuery], job_id: int) -> JobView:
     "/v1/jobs/{job_id}",
     "Show a job; with `wait`, once it is finished or the time is up",
     need=READ_QUEUE,
-    often=True,
+    is_frequent=True,
     answer=wire.JobView,
     forward_timeout_s=330.0,
 )
 async def get_job(call: Call[None, WaitQuery]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
-    shown = job_response(call.services, await wait_for(call, job_id))
+    job_view = job_response(call.services, await wait_for(call, job_id))
     version = wait_reasons.version(call.services.raft.state, job_id)
-    return respond(shown, 200, {"ETag": f'"{version}"'} if version else None)
+    return respond(job_view, 200, {"ETag": f'"{version}"'} if version else None)
 
 
 @routes.add(
     "GET",
     "/v1/jobs/{job_id}/result",
     "Show what a job returned",
-    need=CONTENTS,
-    often=True,
+    need=READ_QUEUE_PAYLOADS,
+    is_frequent=True,
     forward_timeout_s=330.0,
 )
 async def get_result(call: Call[None, WaitQuery]) -> wire.ResultAnswer:
@@ -241,7 +261,9 @@ async def get_timeline(call: Call[None, Query]) -> wire.Timeline:
     return wire.Timeline(events)
 
 
-@routes.add("GET", "/v1/jobs/{job_id}/logs", "Show the log of each attempt", need=CONTENTS)
+@routes.add(
+    "GET", "/v1/jobs/{job_id}/logs", "Show the log of each attempt", need=READ_QUEUE_PAYLOADS
+)
 async def get_logs(call: Call[None, Query]) -> wire.Logs:
     view = await find_job(call.services, parse_job_id(call.path("job_id")))
     texts = log_texts(call.services, view)
@@ -261,7 +283,7 @@ def log_texts(services: Services, view: JobView) -> dict[int, str]:
     return texts
 
 
-def require_done(result: PerJob) -> None:
+def require_accepted(result: PerJob) -> None:
     """Raises the problem of the only job in the command, if it was refused."""
     if result.codes[0]:
         raise refusal(Rejected(result.codes[0]))
@@ -272,18 +294,18 @@ def require_done(result: PerJob) -> None:
     "/v1/jobs/{job_id}/cancel",
     "Cancel a job, and stop it if it is running",
     need=SUBMIT_QUEUE,
-    often=True,
+    is_frequent=True,
     answer=wire.JobView,
-    headers=(ASKED,),
+    headers=(UNDO_REQUEST_HEADER,),
     response_headers=(UNDO,),
     problems=("not_cancellable",),
 )
 async def cancel_job(call: Call[Empty, Query]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
-    await require_seen(call.services, job_id)
+    await require_visible(call.services, job_id)
     undo = await open_undo_if_requested(call, "cancel jobs")
     command = CancelJobs([job_id], "cancelled by a client", undo.id)
-    require_done(await propose(call.services, command))
+    require_accepted(await propose(call.services, command))
     return respond(await fetch_job_response(call.services, job_id), headers=undo.headers)
 
 
@@ -292,15 +314,15 @@ async def cancel_job(call: Call[Empty, Query]) -> web.Response:
     "/v1/jobs/{job_id}/retry",
     "Run a failed job again, optionally changed",
     need=SUBMIT_QUEUE,
-    once=True,
+    needs_idempotency=True,
     answer=wire.JobView,
-    headers=(ASKED,),
+    headers=(UNDO_REQUEST_HEADER,),
     response_headers=(UNDO,),
     problems=("not_retryable",),
 )
 async def retry_job(call: Call[JobRetryRequest, Query]) -> web.Response:
     job_id, step = parse_job_id(call.path("job_id")), call.body.from_step
-    await require_seen(call.services, job_id)
+    await require_visible(call.services, job_id)
     command = retry_command(call.services, [job_id], call.body)
     command = with_failed_steps(call.services, command, call.body.failed_steps)
     if step is not None:
@@ -311,7 +333,7 @@ async def retry_job(call: Call[JobRetryRequest, Query]) -> web.Response:
         command = replace(command, keeps=records_before_step(call.services, row, step))
     async with reserve_job_quota(call.services, 1):
         undo = await open_undo_if_requested(call, "retry jobs")
-        require_done(await propose(call.services, replace(command, undo_id=undo.id)))
+        require_accepted(await propose(call.services, replace(command, undo_id=undo.id)))
     return respond(await fetch_job_response(call.services, job_id), headers=undo.headers)
 
 
@@ -353,7 +375,7 @@ def retry_command(
             changes.max_retries,
             None if changes.timeout_seconds is None else to_ms(changes.timeout_seconds),
         ),
-        release=asked_release(changes) if sets_release else None,
+        release=requested_release(changes) if sets_release else None,
     )
 
 
@@ -376,8 +398,8 @@ async def clone_job(call: Call[RepeatRequest, Query]) -> web.Response:
     if call.body.from_step is not None:
         row = await function_of(services, view)
         queues = view.spec.queue, group.spec.queue
-        steps = await steps_for(services, row, call.body.from_step, queues)
-    return await created(
+        steps = await copy_steps_command(services, row, call.body.from_step, queues)
+    return await submission_response(
         services, await submit(services, [group], key, [extras_of_clone(view, call.body)], steps)
     )
 
@@ -386,9 +408,9 @@ async def clone_group(services: Services, view: JobView, changes: JobChangesRequ
     """Builds the group for a clone of `view`. The unique key, dependencies and follow-up jobs are
     not copied."""
     command = retry_command(services, [], changes, view)
-    new = command.changes
+    job_changes = command.changes
     tenant = tenant_of(view.spec.queue)
-    leaves_tenant = new.queue is not None and tenant_of(new.queue) != tenant
+    leaves_tenant = job_changes.queue is not None and tenant_of(job_changes.queue) != tenant
     if leaves_tenant and services.data_keys.find(tenant) is not None:
         raise ProblemError(
             "conflict",
@@ -396,10 +418,14 @@ async def clone_group(services: Services, view: JobView, changes: JobChangesRequ
             f"outside that tenant. Choose a queue of {tenant}, or submit a new job.",
             pointer="/queue",
         )
-    payload = new.payload if new.payload is not None else decrypt_payload(services, view.payload)
+    payload = (
+        job_changes.payload
+        if job_changes.payload is not None
+        else decrypt_payload(services, view.payload)
+    )
     check_payload(payload, services.settings)
     group = JobGroup(
-        with_current_creator(changed_spec(view.spec, new)), [payload], command.run_at_ms
+        with_current_creator(changed_spec(view.spec, job_changes)), [payload], command.run_at_ms
     )
     logical = await _logical_time_of(services, view)
     if not view.locks and logical is None:

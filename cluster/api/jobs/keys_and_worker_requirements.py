@@ -13,7 +13,7 @@ from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, JobKey, KeySet
 from cluster.machine.views import JobView
-from cluster.machine.workers.job_requirements import PARTS, Wants, release_of, with_release
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants, release_of, with_release
 from quorate.wire.jobs import JobChangesRequest, JobPatchRequest, JobRequest
 from quorate.wire.parsing.app_release_label import ANY, RELEASE, SAME
 from quorate.wire.parsing.job_fields import LaterRequest
@@ -28,12 +28,12 @@ _needs, _NO_NEEDS = attrgetter(*NEEDS), (None,) * len(NEEDS)
 Keyed = JobRequest | LaterRequest | JobPatchRequest
 
 
-def is_keyed(request: JobRequest) -> bool:
+def has_side_table_fields(request: JobRequest) -> bool:
     """Returns whether the request has keys, worker requirements, a description or metadata."""
     return _side_table_values(request) != _NONE
 
 
-def needs_something(request: JobRequest) -> bool:
+def has_keys_or_requirements(request: JobRequest) -> bool:
     """Returns whether the request has keys or worker requirements."""
     return _needs(request) != _NO_NEEDS
 
@@ -102,12 +102,12 @@ def are_labels(keys: Mapping[str, str]) -> bool:
 def only_keys(request: JobRequest) -> dict[str, str] | None:
     """Returns the request's keys if they are valid and it has no requirements or notes."""
     keys, request.keys = request.keys, None
-    has_key_options = is_keyed(request)
+    has_key_options = has_side_table_fields(request)
     request.keys = keys
     return None if has_key_options or keys is None or not are_labels(keys) else keys
 
 
-def without_keys(request: JobRequest) -> None:
+def clear_side_table_fields(request: JobRequest) -> None:
     """Clears the request's keys, requirements and notes, so that it can be compared for
     grouping."""
     for name in SIDE_TABLE_FIELDS:
@@ -141,7 +141,7 @@ def job_keys_of(keys: Mapping[str, str], costs: Mapping[str, int]) -> tuple[JobK
     return tuple(JobKey(with_tenant(n), v, costs.get(n, 1)) for n, v in sorted(keys.items()))
 
 
-def asked_release(request: JobRequest | JobChangesRequest) -> str:
+def requested_release(request: JobRequest | JobChangesRequest) -> str:
     """Returns the release that the request asks for, or "" for any. Raises ProblemError."""
     if request.release == SAME:
         message = (
@@ -154,10 +154,10 @@ def asked_release(request: JobRequest | JobChangesRequest) -> str:
     return check_label(request.release, "/release")
 
 
-def needs_of_copy(view: JobView, changes: JobChangesRequest) -> KeySet | None:
+def key_set_of_clone(view: JobView, changes: JobChangesRequest) -> KeySet | None:
     """Returns the keys and requirements for a clone of this job. The clone is not pinned to the
     original's release unless `changes` asks for it. Raises ProblemError."""
-    wants, release = view.wants, asked_release(changes)
+    wants, release = view.wants, requested_release(changes)
     if release or release_of(wants):
         wants = with_release(wants, release)
     return KeySet(view.keys, wants) if view.keys or wants else None
@@ -167,7 +167,7 @@ def wants_of(request: Keyed) -> Wants | None:
     """Returns the request's worker requirements, or None if it has none. Raises ProblemError."""
     resources, requires = request.resources or {}, request.requires or {}
     avoids = request.avoids or {}
-    if not isinstance(request, LaterRequest) and (release := asked_release(request)):
+    if not isinstance(request, LaterRequest) and (release := requested_release(request)):
         requires = {**requires, RELEASE: release}
     for name, value in requires.items():
         if avoids.get(name) == value:
@@ -175,13 +175,13 @@ def wants_of(request: Keyed) -> Wants | None:
                 f"/avoids/{name}",
                 "the job both requires and avoids this label, so no worker can run it",
             )
-    for place in ("resources", "requires", "avoids", "prefers"):
-        for name, value in (getattr(request, place) or {}).items():
-            check_label(name, f"/{place}")
+    for field in ("resources", "requires", "avoids", "prefers"):
+        for name, value in (getattr(request, field) or {}).items():
+            check_label(name, f"/{field}")
             if isinstance(value, str):
-                check_label(value, f"/{place}/{name}")
+                check_label(value, f"/{field}/{name}")
     wants = Wants(
-        tuple((name, round(amount * PARTS)) for name, amount in sorted(resources.items())),
+        tuple((name, round(amount * AMOUNT_SCALE)) for name, amount in sorted(resources.items())),
         tuple(sorted(requires.items())),
         tuple(sorted(avoids.items())),
         tuple(sorted((request.prefers or {}).items())),

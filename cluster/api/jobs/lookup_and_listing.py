@@ -17,7 +17,7 @@ import msgspec
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import only_own
+from cluster.api.access.queue_scope import restrict_to_visible
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import HISTORY_HEADER
@@ -31,7 +31,7 @@ from cluster.history.job_rows_to_records import read_needs, spent_of
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import Attempt, JobSpec
-from cluster.machine.views import JobFilter, JobView, Kinds
+from cluster.machine.views import JobFilter, JobView, MatchingSpecs
 from quorate.wire import jobs as wire
 from quorate.wire.bulk_operations import JobFilterRequest
 
@@ -123,8 +123,8 @@ def parse_job_id(text: str | int) -> int:
 def parse_worker_id(text: str) -> int:
     """Parses a worker id such as `w7` into its number. Raises unknown_worker."""
     digits = text[1:]
-    known = text.startswith("w") and digits.isascii() and digits.isdigit()
-    if not known or len(digits) > ID_DIGITS_MAX:
+    is_well_formed = text.startswith("w") and digits.isascii() and digits.isdigit()
+    if not is_well_formed or len(digits) > ID_DIGITS_MAX:
         raise ProblemError("unknown_worker", f"no worker has the id {text:.40}")
     return int(digits)
 
@@ -138,7 +138,7 @@ async def find_job(services: Services, job_id: int) -> JobView:
     return view
 
 
-async def require_seen(services: Services, job_id: int) -> None:
+async def require_visible(services: Services, job_id: int) -> None:
     """Raises unknown_job if the caller's API key is limited to queues other than the job's."""
     if PRINCIPAL.get().queues:
         await find_job(services, job_id)
@@ -150,7 +150,7 @@ async def _find(services: Services, job_id: int) -> JobView:
         return view
     await services.raft.between_entries()
     finished = services.history.get(job_id)
-    is_known = views.is_known(services.raft.state, job_id)
+    is_known = views.was_issued(services.raft.state, job_id)
     if finished is None and is_known:
         finished = await services.history.lookup(job_id)
         # The job may have been retried during the disk read.
@@ -215,31 +215,33 @@ def count_fitting_page(found: Sequence[JobView]) -> int:
     return len(found)
 
 
-async def fitting_answers(services: Services, answers: Iterable[T]) -> list[T]:
+async def items_fitting_page(services: Services, answers: Iterable[T]) -> list[T]:
     """Returns the leading items that fit in one page by encoded size. It serves items that can be
     large without a payload, such as a worker with thousands of tasks. It consumes `answers` lazily
     and lets other tasks run between items."""
-    kept, size, slices = list[T](), 0, Slices(services.clock)
+    items, size, slices = list[T](), 0, Slices(services.clock)
     for each in answers:
         await slices.step()
         size += len(encode_json(each))
-        if size > PAGE_BYTES_MAX and kept:
+        if size > PAGE_BYTES_MAX and items:
             break
-        kept.append(each)
-    return kept
+        items.append(each)
+    return items
 
 
-def cursor_of(place: bytes) -> str:
-    """Encodes a list position as a page cursor. The first letter of `place` identifies its kind."""
-    return base64.urlsafe_b64encode(place).rstrip(b"=").decode()
+def cursor_of(position: bytes) -> str:
+    """Encodes a list position as a page cursor. The first letter of `position` identifies its
+    kind."""
+    return base64.urlsafe_b64encode(position).rstrip(b"=").decode()
 
 
-def place_in(cursor: str, kind: bytes, read: Callable[[bytes], T]) -> T:
-    """Decodes a cursor of this `kind` and parses it with `read`. Raises ProblemError if invalid."""
+def parse_cursor(cursor: str, kind: bytes, parse: Callable[[bytes], T]) -> T:
+    """Decodes a cursor of this `kind` and parses it with `parse`. Raises ProblemError if
+    invalid."""
     with suppress(ValueError):
-        place = base64.urlsafe_b64decode(cursor.encode() + b"=" * (-len(cursor) % 4))
-        if place.startswith(kind):
-            return read(place.removeprefix(kind))
+        position = base64.urlsafe_b64decode(cursor.encode() + b"=" * (-len(cursor) % 4))
+        if position.startswith(kind):
+            return parse(position.removeprefix(kind))
     raise ProblemError(
         "validation",
         "query parameter: this cursor is not valid; use the next_cursor of the previous page",
@@ -253,7 +255,7 @@ def encode_cursor(before_id: int) -> str:
 
 def decode_cursor(cursor: str) -> int:
     """Returns the id below which the next page starts, or 0 for the first page."""
-    return place_in(cursor, b"i", int) if cursor else 0
+    return parse_cursor(cursor, b"i", int) if cursor else 0
 
 
 def filter_of(request: JobFilterRequest, now_ms: int) -> JobFilter:
@@ -268,39 +270,43 @@ def filter_of(request: JobFilterRequest, now_ms: int) -> JobFilter:
     )  # fmt: skip
 
 
-async def kinds_of(services: Services, wanted: JobFilter) -> Kinds:
+async def matching_specs(services: Services, job_filter: JobFilter) -> MatchingSpecs:
     """Finds the specs of live jobs that match the filter, for `views.jobs`, in time slices."""
-    kinds = Kinds(services.raft.state, wanted)
+    kinds = MatchingSpecs(services.raft.state, job_filter)
     await Slices(services.clock).run(kinds.scan())
     return kinds
 
 
 async def page(
-    services: Services, wanted: JobFilter, before_id: int, limit: int
+    services: Services, job_filter: JobFilter, before_id: int, limit: int
 ) -> tuple[list[JobView], int]:
     """Returns up to `limit` jobs with ids below `before_id` (0: all), newest first, and the
     `before_id` of the next page (0 if there is none)."""
-    wanted = only_own(wanted)
-    kinds = await kinds_of(services, wanted)
+    job_filter = restrict_to_visible(job_filter)
+    kinds = await matching_specs(services, job_filter)
     found: list[JobView] = []
     while True:
-        part, before_id = await _round(services, wanted, kinds, before_id, limit - len(found))
+        part, before_id = await _merge_page(
+            services, job_filter, kinds, before_id, limit - len(found)
+        )
         found += part
         if not before_id or len(found) >= limit:
             return found, before_id
 
 
-async def dead_ids(services: Services, wanted: JobFilter, before_id: int, limit: int) -> list[int]:
+async def dead_ids(
+    services: Services, job_filter: JobFilter, before_id: int, limit: int
+) -> list[int]:
     """Returns the ids of the next matching dead letters, newest first. It lets other tasks run,
     because it may scan 100,000 dead letters without a match."""
     found, slices = list[int](), Slices(services.clock)
-    is_plain = not (wanted.schedule_id or wanted.created_before_ms)
+    is_plain = not (job_filter.schedule_id or job_filter.created_before_ms)
 
     def fits(job_id: int) -> bool:
         view = views.job(services.raft.state, job_id)
-        return view is not None and wanted.fits(view.created_ms, view.schedule_id)
+        return view is not None and job_filter.fits(view.created_ms, view.schedule_id)
 
-    for part in views.failures(services.raft.state, wanted, before_id):
+    for part in views.failures(services.raft.state, job_filter, before_id):
         ids = [each.id for each in part]
         found += ids if is_plain else filter(fits, ids)
         if len(found) >= limit:
@@ -310,19 +316,19 @@ async def dead_ids(services: Services, wanted: JobFilter, before_id: int, limit:
 
 
 async def live_ids(
-    services: Services, wanted: JobFilter, kinds: Kinds, before_id: int, limit: int
+    services: Services, job_filter: JobFilter, kinds: MatchingSpecs, before_id: int, limit: int
 ) -> list[int]:
     """Returns the ids of the next matching live jobs. A long scan lets other tasks run, so some of
     the jobs may no longer match when it returns."""
-    asked = services.raft.state, wanted, before_id, limit, kinds
-    found = views.job_ids(*asked)
+    arguments = services.raft.state, job_filter, before_id, limit, kinds
+    found = views.job_ids(*arguments)
     if found is None:
-        found = await Slices(services.clock).run(views.job_ids_in_steps(*asked))
+        found = await Slices(services.clock).run(views.job_ids_in_steps(*arguments))
     return found
 
 
-async def _round(
-    services: Services, wanted: JobFilter, kinds: Kinds, before_id: int, limit: int
+async def _merge_page(
+    services: Services, job_filter: JobFilter, kinds: MatchingSpecs, before_id: int, limit: int
 ) -> tuple[list[JobView], int]:
     """Reads one page from each source (dead letters, live jobs, history) and merges them.
 
@@ -330,42 +336,46 @@ async def _round(
     from that id up. Jobs move from dead letters to live jobs to the history. The sources are read
     in that order, and jobs that ended meanwhile are looked up, so no job is missed.
     """
-    state, status = services.raft.state, wanted.status
-    found, past = list[list[int]](), dict[int, JobView | None]()
+    state, status = services.raft.state, job_filter.status
+    ids_by_source, finished = list[list[int]](), dict[int, JobView | None]()
     if status in DEAD_STATUSES:
-        found.append(await dead_ids(services, wanted, before_id, limit + 1))
+        ids_by_source.append(await dead_ids(services, job_filter, before_id, limit + 1))
     if status in LIVE_STATUSES:
-        found.append(await live_ids(services, wanted, kinds, before_id, limit + 1))
+        ids_by_source.append(await live_ids(services, job_filter, kinds, before_id, limit + 1))
     if status in FINISHED_STATUSES:
-        past = await _list_history(services, wanted, before_id, limit + 1)
-        found.append([*past])
-        while ended := [i for i in chain(*found) if i not in past and views.is_over(state, i)]:
+        finished = await _list_history(services, job_filter, before_id, limit + 1)
+        ids_by_source.append([*finished])
+        while ended := [
+            i for i in chain(*ids_by_source) if i not in finished and views.is_over(state, i)
+        ]:
             await services.raft.between_entries()
             for job_id in ended:
                 row = await services.history.lookup(job_id)
-                past[job_id] = None if row is None else finished_view(row)
+                finished[job_id] = None if row is None else finished_view(row)
     # There is no await from here on, so the page shows one consistent state.
-    by_id = past | views.known_of(state, {*chain(*found)}, wanted)  # some may have been retried
-    floor = max((ids[-1] for ids in found if len(ids) > limit), default=0)
+    by_id = finished | views.views_by_id(
+        state, {*chain(*ids_by_source)}, job_filter
+    )  # some may have been retried
+    floor = max((ids[-1] for ids in ids_by_source if len(ids) > limit), default=0)
     complete = sorted((i for i, view in by_id.items() if view and i >= floor), reverse=True)
-    chosen = [view for i in complete[:limit] if (view := by_id[i])]
+    page_jobs = [view for i in complete[:limit] if (view := by_id[i])]
     if len(complete) > limit:
-        return chosen, chosen[-1].id
-    return chosen, floor
+        return page_jobs, page_jobs[-1].id
+    return page_jobs, floor
 
 
 async def _list_history(
-    services: Services, wanted: JobFilter, before_id: int, limit: int
+    services: Services, job_filter: JobFilter, before_id: int, limit: int
 ) -> dict[int, JobView | None]:
     await services.raft.between_entries()
     rows = await services.history.list(
-        wanted.status or None,
-        wanted.queue or None,
-        wanted.name or None,
-        wanted.tag or None,
+        job_filter.status or None,
+        job_filter.queue or None,
+        job_filter.name or None,
+        job_filter.tag or None,
         before_id or None,
         limit,
-        wanted.queues,
-        wanted.notes,
+        job_filter.queues,
+        job_filter.notes,
     )
     return {row.job_id: finished_view(row) for row in rows}

@@ -17,32 +17,32 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue, scope_unique_keys
-from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE, SUBMIT_JOBS
+from cluster.api.access.role_permissions import READ_QUEUE, READ_QUEUE_PAYLOADS, SUBMIT_JOBS
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
-from cluster.api.jobs.job_dependencies import with_known_jobs
+from cluster.api.jobs.job_dependencies import with_resolved_dependencies
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import (
     cursor_of,
     find_job,
     job_id_of,
+    parse_cursor,
     parse_job_id,
-    place_in,
 )
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import payload_of, single_job_group
-from cluster.api.jobs.unique_key_scoping import holders, scope_keys_to_tasks
+from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks, unique_key_holders
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
 from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.machine import views
-from cluster.machine.base.tenant_table_shares import full_text
+from cluster.machine.base.tenant_table_shares import table_full_message
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, SubmitJobs
 from cluster.machine.feature_level_support import LEVEL_12
@@ -51,18 +51,18 @@ from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.delivery import is_receive, recipient, state_signal
 from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.table import MAILBOX, Mailbox, Message, Published
+from cluster.machine.mailboxes.table import TOPIC_PREFIX, Mailbox, Message, Published
 from quorate.wire import mailboxes as wire
 from quorate.wire.base import WAIT_SECONDS_MAX, Page
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
 from quorate.wire.parsing.stored_secret_references import quoted
 
-routes = Routes("mailboxes", places={"name": wire.Name})
+routes = Routes("mailboxes", path_parameters={"name": wire.Name})
 
 PAGE_BYTES = 4 << 20
 TRIES = 5  # attempts at submit-or-send while the unique key keeps passing to another job
-SENDING: dict[str, Any] = {
+SEND_ROUTE_OPTIONS: dict[str, Any] = {
     "need": SUBMIT_JOBS,
     "answer": wire.SentMessage,
     "status": 201,
@@ -84,11 +84,11 @@ class SendQuery(Query, forbid_unknown_fields=True, frozen=True):
 # -- sending ---------------------------------------------------------------------------------------
 
 
-@routes.add("POST", "/v1/jobs/{job_id}/messages", "Send a message to a job", **SENDING)
+@routes.add("POST", "/v1/jobs/{job_id}/messages", "Send a message to a job", **SEND_ROUTE_OPTIONS)
 async def send_to_job(call: Call[wire.MessageRequest, SendQuery]) -> web.Response:
     """The function receives the message once, with `ctx.receive`."""
     command, services = _command(call), call.services
-    result = _answered_before(services, command)
+    result = _earlier_result(services, command)
     if result is None:
         view = await find_job(services, parse_job_id(call.path("job_id")))
         command = replace(command, job_id=view.id, queue=view.spec.queue)
@@ -100,16 +100,16 @@ async def send_to_job(call: Call[wire.MessageRequest, SendQuery]) -> web.Respons
     "POST",
     "/v1/messages",
     "Send a message to the job that has a key, or submit that job with the message",
-    **SENDING,
+    **SEND_ROUTE_OPTIONS,
 )
 async def send_by_key(call: Call[wire.AddressedMessageRequest, SendQuery]) -> web.Response:
     """Give either `task` and `unique_key`, or `job`."""
     command, services, body = _command(call), call.services, call.body
-    result = _answered_before(services, command)
+    result = _earlier_result(services, command)
     if result is None and body.job is not None:
         command, result = await _submit_or_send(services, command, body.job)
     elif result is None:
-        command = _to_live_job(services, command, body)
+        command = _address_to_live_job(services, command, body)
         result = await services.proposer.propose(command)
     return await _answer(call, command, result)
 
@@ -133,35 +133,35 @@ def _command(call: Call[Any, SendQuery]) -> SendMessage:
     return SendMessage(0, "", body.topic, payload, body.expects_reply or call.query.wait > 0, *key)
 
 
-def _answered_before(services: Services, command: SendMessage) -> Result | None:
+def _earlier_result(services: Services, command: SendMessage) -> Result | None:
     """Returns the original result if the request is a repeat, even if the job has ended since."""
     request = SubmitJobs([], command.request_key, command.fingerprint)
     return find_request(services.raft.state, request) if command.request_key else None
 
 
-def _to_live_job(
+def _address_to_live_job(
     services: Services, command: SendMessage, body: wire.AddressedMessageRequest
 ) -> SendMessage:
     assert body.task is not None and body.unique_key is not None  # validated earlier
-    found = {
+    queue_by_job = {
         view.id: view.spec.queue
-        for job_id in holders(services, body.unique_key, body.task)
+        for job_id in unique_key_holders(services, body.unique_key, body.task)
         if job_id in services.raft.state.tables.jobs
         and (view := views.job(services.raft.state, job_id)) is not None
         and view.spec.name == body.task
         and PRINCIPAL.get().sees(view.spec.queue)
         and (body.queue is None or view.spec.queue == with_tenant(body.queue))
     }
-    if not found:
+    if not queue_by_job:
         text = (
             f"No live job of task {body.task!r} has this unique key, so the message was not stored."
         )
         raise ProblemError("unknown_job", text)
-    if len(found) > 1:
+    if len(queue_by_job) > 1:
         raise validation_error(
             "/queue", "Jobs in several queues have this unique key. Name the queue."
         )
-    ((job_id, queue),) = found.items()
+    ((job_id, queue),) = queue_by_job.items()
     return replace(command, job_id=job_id, queue=queue)
 
 
@@ -189,16 +189,18 @@ async def _submit_or_send(
                     "The job with this unique key was moved to a queue that your API key may not "
                     "use.",
                 )
-            sent = replace(command, job_id=holder, queue=queue)
+            addressed = replace(command, job_id=holder, queue=queue)
         else:
-            admit(services, wanted_by([group]))
-            quotas = quotas_of(services, 1, wanted_by([group]))
-            sent = replace(command, queue=group.spec.queue, groups=[group], keys=keys, notes=notes)
+            admit(services, count_by_queue([group]))
+            quotas = quotas_of(services, 1, count_by_queue([group]))
+            addressed = replace(
+                command, queue=group.spec.queue, groups=[group], keys=keys, notes=notes
+            )
         async with services.quota_reservations.reserved(quotas):
-            result = await services.proposer.propose(sent)
-        now = recipient(services.raft.state, group)
-        if not isinstance(result, Rejected) or now == holder:
-            return replace(sent, job_id=now), result
+            result = await services.proposer.propose(addressed)
+        current_holder = recipient(services.raft.state, group)
+        if not isinstance(result, Rejected) or current_holder == holder:
+            return replace(addressed, job_id=current_holder), result
     raise ProblemError(
         "overloaded",
         "The message was not stored, because the job with this unique key kept changing while "
@@ -216,7 +218,7 @@ async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
     if not job.unique_ttl_seconds:  # A finished job keeps its key only with an explicit TTL.
         group = replace(group, on_conflict=ON_CONFLICT_REPLACE)
     await scope_keys_to_tasks(services, [group])
-    return await with_known_jobs(services, group, {})
+    return await with_resolved_dependencies(services, group, {})
 
 
 async def _answer(call: Call[Any, SendQuery], command: SendMessage, result: Result) -> web.Response:
@@ -225,7 +227,7 @@ async def _answer(call: Call[Any, SendQuery], command: SendMessage, result: Resu
         raise _refusal(services, command, result)
     assert isinstance(result, Submitted)
     job_id, message_id = result.ids or (0, 0)
-    view = await _after_waiting(call, job_id, message_id)
+    view = await _wait_for_reply(call, job_id, message_id)
     if view is None:  # It was received, and the function has begun again since.
         view = wire.MessageView(str(message_id), str(job_id), command.topic, "received")
     headers = {"Location": f"/v1/jobs/{job_id}/messages/{message_id}"}
@@ -252,7 +254,9 @@ def _refusal(services: Services, command: SendMessage, rejected: Rejected) -> Pr
         return ProblemError("mailbox_full", text)
     if rejected is Rejected.MAILBOXES_FULL:
         advice = "Let functions end or begin again, or purge dead letters that have mailboxes."
-        text = full_text("bytes in mailboxes", limits.BYTES_MAX, limits.BYTES_SHARE, advice)
+        text = table_full_message(
+            "bytes in mailboxes", limits.BYTES_MAX, limits.BYTES_SHARE, advice
+        )
         return ProblemError("mailbox_full", text)
     return refusal(rejected, about=command)
 
@@ -283,7 +287,7 @@ def _status(message: Message, *, is_live: bool) -> str:
     return "unanswered" if message.expects_reply and not is_live else "received"
 
 
-def _view(services: Services, job_id: int, message: Message) -> wire.MessageView:
+def _message_view(services: Services, job_id: int, message: Message) -> wire.MessageView:
     return wire.MessageView(
         str(message.id), str(job_id), message.topic,
         _status(message, is_live=_is_live(services, job_id)), Raw(message.payload),
@@ -292,7 +296,7 @@ def _view(services: Services, job_id: int, message: Message) -> wire.MessageView
     )  # fmt: skip
 
 
-async def _after_waiting(
+async def _wait_for_reply(
     call: Call[Any, Any], job_id: int, message_id: int
 ) -> wire.MessageView | None:
     """Waits up to `wait` seconds for a reply or the end of the job, then returns the message."""
@@ -302,20 +306,20 @@ async def _after_waiting(
         async with while_connected(call.request):
             await services.waiters.signalled((message_id, job_id), call.query.wait)
         message = _mailbox_of(services, job_id).find(message_id)
-    return None if message is None else _view(services, job_id, message)
+    return None if message is None else _message_view(services, job_id, message)
 
 
 @routes.add(
     "GET",
     "/v1/jobs/{job_id}/messages/{message_id}",
     "Show a message; with `wait`, once it has a reply or its job has ended",
-    need=CONTENTS,
+    need=READ_QUEUE_PAYLOADS,
     forward_timeout_s=330.0,
     problems=("unknown_message",),
 )
 async def get_message(call: Call[None, WaitQuery]) -> wire.MessageView:
     job_id = await _job_id(call)
-    view = await _after_waiting(call, job_id, job_id_of(call.path("message_id")) or 0)
+    view = await _wait_for_reply(call, job_id, job_id_of(call.path("message_id")) or 0)
     if view is None:
         text = f"Job {job_id} has no such message, or the message is no longer kept."
         raise ProblemError("unknown_message", text)
@@ -332,13 +336,13 @@ class MessagesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     "GET", "/v1/jobs/{job_id}/messages", "List the messages of a job, oldest first", need=READ_QUEUE
 )
 async def list_messages(call: Call[None, MessagesQuery]) -> Page[wire.MessageView]:
-    box, status = _mailbox_of(call.services, await _job_id(call)), call.query.status
+    mailbox, status = _mailbox_of(call.services, await _job_id(call)), call.query.status
     messages = chain(
-        box.unread.values() if status != "received" else (),
-        box.received.values() if status != "unread" else (),
+        mailbox.unread.values() if status != "received" else (),
+        mailbox.received.values() if status != "unread" else (),
     )
     return _page(
-        call, [(each, box.job_id) for each in _messages_after_cursor(call.query, messages)]
+        call, [(each, mailbox.job_id) for each in _messages_after_cursor(call.query, messages)]
     )
 
 
@@ -351,11 +355,15 @@ async def list_messages(call: Call[None, MessagesQuery]) -> Page[wire.MessageVie
 async def list_undelivered(call: Call[None, PageQuery]) -> Page[wire.MessageView]:
     services, principal = call.services, PRINCIPAL.get()
     found, slices = list[tuple[Message, int]](), Slices(services.clock)
-    for box in [*services.raft.state.tables.mailboxes.by_job.values()]:
-        if box.unread and not _is_live(services, box.job_id) and principal.sees(box.queue):
+    for mailbox in [*services.raft.state.tables.mailboxes.by_job.values()]:
+        if (
+            mailbox.unread
+            and not _is_live(services, mailbox.job_id)
+            and principal.sees(mailbox.queue)
+        ):
             found += [
-                (each, box.job_id)
-                for each in _messages_after_cursor(call.query, box.unread.values())
+                (each, mailbox.job_id)
+                for each in _messages_after_cursor(call.query, mailbox.unread.values())
             ]
         await slices.step()
     return _page(call, heapq.nsmallest(call.query.limit + 1, found, key=lambda pair: pair[0].id))
@@ -363,7 +371,7 @@ async def list_undelivered(call: Call[None, PageQuery]) -> Page[wire.MessageView
 
 def _messages_after_cursor(query: PageQuery, messages: Iterable[Message]) -> list[Message]:
     """Returns the messages after the cursor in id order: one page, plus one to detect more."""
-    after = place_in(query.cursor, b"m", int) if query.cursor else 0
+    after = parse_cursor(query.cursor, b"m", int) if query.cursor else 0
     later = (each for each in messages if each.id > after)
     return heapq.nsmallest(query.limit + 1, later, key=attrgetter("id"))
 
@@ -374,12 +382,12 @@ def _page(call: Call[None, Any], found: list[tuple[Message, int]]) -> Page[wire.
         size += message.size
         if items and size > PAGE_BYTES:
             break
-        items.append(_view(call.services, job_id, message))
+        items.append(_message_view(call.services, job_id, message))
     has_more = len(found) > len(items)
     return Page(items, cursor_of(f"m{items[-1].id}".encode()) if has_more else None)
 
 
-def _state(published: Published, *, is_live: bool) -> wire.StateView:
+def _state_view(published: Published, *, is_live: bool) -> wire.StateView:
     return wire.StateView(
         published.name, Raw(published.payload), time_field(published.at_ms), not is_live
     )
@@ -393,20 +401,22 @@ def _state(published: Published, *, is_live: bool) -> wire.StateView:
 )
 async def get_mailbox(call: Call[None, ReadQuery]) -> wire.MailboxView:
     services, job_id = call.services, await _job_id(call)
-    box, is_live = _mailbox_of(services, job_id), _is_live(services, job_id)
+    mailbox, is_live = _mailbox_of(services, job_id), _is_live(services, job_id)
     function = services.raft.state.tables.functions.find(job_id)
     waits = filter(is_receive, () if function is None else function.waits)
-    topics = sorted({name.removeprefix(MAILBOX) for wait in waits for name in wait.events})
-    state = [_state(each, is_live=is_live) for _, each in sorted(box.published.items())]
-    is_open = is_live and not box.is_closed and not (function and function.cancellation())
-    return wire.MailboxView(str(job_id), is_open, len(box.unread), len(box.received), topics, state)
+    topics = sorted({name.removeprefix(TOPIC_PREFIX) for wait in waits for name in wait.events})
+    state = [_state_view(each, is_live=is_live) for _, each in sorted(mailbox.published.items())]
+    is_open = is_live and not mailbox.is_closed and not (function and function.cancellation())
+    return wire.MailboxView(
+        str(job_id), is_open, len(mailbox.unread), len(mailbox.received), topics, state
+    )
 
 
 @routes.add(
     "GET",
     "/v1/jobs/{job_id}/state/{name}",
     "Show a value that a function has published; with `wait`, once it exists or the job has ended",
-    need=CONTENTS,
+    need=READ_QUEUE_PAYLOADS,
     forward_timeout_s=330.0,
 )
 async def get_state(call: Call[None, WaitQuery]) -> wire.StateView:
@@ -418,7 +428,7 @@ async def get_state(call: Call[None, WaitQuery]) -> wire.StateView:
             _is_live(services, job_id),
         )
         if published is not None:
-            return _state(published, is_live=is_live)
+            return _state_view(published, is_live=is_live)
         seconds = (until_ms - services.clock.monotonic_ms()) / 1000
         if not is_live or seconds <= 0:
             return wire.StateView(name, is_final=not is_live)

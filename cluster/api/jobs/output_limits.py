@@ -8,7 +8,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import FINISH
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.jobs.lookup_and_listing import parse_job_id, unknown_job
-from cluster.api.payload_store_name_prefixes import marks_of
+from cluster.api.payload_store_name_prefixes import file_prefixes_of
 from cluster.machine import views
 from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
 from cluster.raft_state import RaftState
@@ -17,7 +17,7 @@ from quorate.wire.workers import OutputLimitAnswer
 
 TOO_LARGE = "output_too_large"
 TOO_DEEP = "output_too_deep"
-PASSED_ON_BYTES_MAX = 4 << 20  # for an output that a later workflow step receives
+CONSUMED_OUTPUT_BYTES_MAX = 4 << 20  # for an output that a later workflow step receives
 # Larger outputs go to the worker's external store, unless the cluster must read them.
 REFERENCE_FROM_BYTES = 1 << 20
 
@@ -43,7 +43,7 @@ def fault_of(output: bytes | None, bytes_max: int) -> Fault | None:
     return None
 
 
-class Outputs(NamedTuple):
+class OutputChecker(NamedTuple):
     """Checks the outputs of running jobs. An output that a later workflow step receives, such as a
     list of 100,000 items, has a higher limit."""
 
@@ -56,12 +56,12 @@ class Outputs(NamedTuple):
             return fault
         if not is_output_consumed(self.raft.state, job_id):
             return fault
-        return fault_of(output, max(self.bytes_max, PASSED_ON_BYTES_MAX))
+        return fault_of(output, max(self.bytes_max, CONSUMED_OUTPUT_BYTES_MAX))
 
-    def wanted_max(self, job_id: int) -> int:
+    def offload_threshold(self, job_id: int) -> int:
         """Returns the size above which the worker should store the output externally."""
         if is_output_inspected(self.raft.state, job_id):
-            return PASSED_ON_BYTES_MAX
+            return CONSUMED_OUTPUT_BYTES_MAX
         if is_output_consumed(self.raft.state, job_id):
             return REFERENCE_FROM_BYTES
         return min(self.bytes_max, REFERENCE_FROM_BYTES)
@@ -79,5 +79,5 @@ async def output_limit(call: Call[None, Query]) -> OutputLimitAnswer:
     view = views.job(raft.state, job_id)
     if view is None or not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
-    outputs = Outputs(raft, call.services.settings.output_max_bytes)
-    return OutputLimitAnswer(outputs.wanted_max(job_id), marks_of(call.services).own)
+    outputs = OutputChecker(raft, call.services.settings.output_max_bytes)
+    return OutputLimitAnswer(outputs.offload_threshold(job_id), file_prefixes_of(call.services).own)

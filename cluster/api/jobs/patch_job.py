@@ -11,9 +11,9 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Header, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.admission import admit, reserve_job_quota
-from cluster.api.jobs.description_and_metadata import text_of
+from cluster.api.jobs.description_and_metadata import encode_notes
 from cluster.api.jobs.job_routes import retry_command
-from cluster.api.jobs.keys_and_worker_requirements import asked_release, job_keys_of, wants_of
+from cluster.api.jobs.keys_and_worker_requirements import job_keys_of, requested_release, wants_of
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import due_ms
@@ -36,7 +36,7 @@ IF_MATCH = Header(
     "If-Match",
     "The job's ETag from an earlier read. The response is 412 if the job has changed since.",
 )
-REFUSED = {
+REJECTION_MESSAGES = {
     Rejected.NOT_READY: "the job has started, and only a pending job can be changed",
     Rejected.FINISHED: "the job has ended; clone it to run it with other options",
     Rejected.IN_USE: (
@@ -44,15 +44,15 @@ REFUSED = {
         "or for locks"
     ),
 }
-BEGUN = (
+ALREADY_STARTED_MESSAGE = (
     "The job has started: its function counts as running, also while it waits, so nothing was "
     "changed. To run it with another payload, cancel it and submit a new job."
 )
 
-WANTS = Wants.__struct_fields__
+REQUIREMENT_FIELDS = Wants.__struct_fields__
 
 
-def _version_asked(request: web.Request) -> int:
+def _expected_version(request: web.Request) -> int:
     """Returns the version in If-Match, or 0 for any. Raises ProblemError if it is malformed."""
     text = request.headers.get("If-Match", "*").strip()
     digits = text.removeprefix("W/").strip('"')
@@ -64,38 +64,42 @@ def _version_asked(request: web.Request) -> int:
 
 
 def _changes_needs(patch: JobPatchRequest) -> bool:
-    parts = (patch.costs, patch.release, *(getattr(patch, name) for name in WANTS))
+    parts = (patch.costs, patch.release, *(getattr(patch, name) for name in REQUIREMENT_FIELDS))
     return patch.keys is not UNSET or any(part is not None for part in parts)
 
 
-def _needs(patch: JobPatchRequest, old: JobView) -> KeySet | None:
+def _patched_key_set(patch: JobPatchRequest, old: JobView) -> KeySet | None:
     """Merges the patch into the job's keys and worker requirements. Fields that the patch omits
     keep their values. Raises ProblemError."""
-    named = {without_tenant(key.name): key for key in old.keys}
-    values = {name: key.value for name, key in named.items()} if patch.keys is UNSET else patch.keys
-    costs = {name: key.cost for name, key in named.items() if name in (values or {})}
+    keys_by_name = {without_tenant(key.name): key for key in old.keys}
+    values = (
+        {name: key.value for name, key in keys_by_name.items()}
+        if patch.keys is UNSET
+        else patch.keys
+    )
+    costs = {name: key.cost for name, key in keys_by_name.items() if name in (values or {})}
     keys = job_keys_of(values or {}, costs | (patch.costs or {}))
     wants = wants_of(patch) or Wants()
-    kept = [name for name in WANTS if getattr(patch, name) is None]
-    if old.wants is not None and kept:
-        wants = replace(wants, **{name: getattr(old.wants, name) for name in kept})
-    release = release_of(old.wants) if patch.release is None else asked_release(patch)
+    unchanged_fields = [name for name in REQUIREMENT_FIELDS if getattr(patch, name) is None]
+    if old.wants is not None and unchanged_fields:
+        wants = replace(wants, **{name: getattr(old.wants, name) for name in unchanged_fields})
+    release = release_of(old.wants) if patch.release is None else requested_release(patch)
     if release != release_of(wants):
         wants = with_release(wants, release) or Wants()
-    if old.wants is not None and (both := set(wants.requires) & set(wants.avoids)):
+    if old.wants is not None and (conflicting := set(wants.requires) & set(wants.avoids)):
         raise validation_error(
-            f"/avoids/{min(both)[0]}",
+            f"/avoids/{min(conflicting)[0]}",
             "the job both requires and avoids this label; change `requires` or `avoids`",
         )
     return KeySet(keys, wants if wants != Wants() else None) if keys or wants != Wants() else None
 
 
-def _notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
+def _patched_notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
     """Merges the patch into the job's description and metadata. Returns None if it sets neither."""
     if patch.description is UNSET and patch.metadata is UNSET:
         return None
     notes = read_notes(old.notes)
-    return text_of(
+    return encode_notes(
         notes.description if patch.description is UNSET else patch.description,
         notes.metadata if patch.metadata is UNSET else patch.metadata,
     )
@@ -107,39 +111,39 @@ def _notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
     "Change a job before it runs",
     need=SUBMIT_QUEUE,
     answer=wire.JobView,
-    changes=True,
+    is_partial_update=True,
     headers=(IF_MATCH,),
     problems=("conflict", "version_mismatch", "feature_level"),
 )
 async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
     services, patch, job_id = call.services, call.body, parse_job_id(call.path("job_id"))
-    expected = _version_asked(call.request)
+    expected_version = _expected_version(call.request)
     old = await find_job(services, job_id)  # also checks that the caller may see the job
     changes = retry_command(services, [], patch, old).changes
-    wanted = {changes.queue: 1} if changes.queue and changes.queue != old.spec.queue else {}
-    admit(services, wanted)
+    jobs_by_queue = {changes.queue: 1} if changes.queue and changes.queue != old.spec.queue else {}
+    admit(services, jobs_by_queue)
     times = JobRequest(delay_seconds=patch.delay_seconds, run_at=patch.run_at)
     changes_needs = _changes_needs(patch)
-    keys = _needs(patch, old) if changes_needs else None
-    notes = _notes(patch, old)
+    keys = _patched_key_set(patch, old) if changes_needs else None
+    notes = _patched_notes(patch, old)
     if notes is not None:
         require_level(
             services.raft.feature_level, LEVEL_10, "changing descriptions and metadata needs"
         )
-    moved = patch.delay_seconds is not None or patch.run_at is not None
+    is_rescheduled = patch.delay_seconds is not None or patch.run_at is not None
     require_level(services.raft.feature_level, LEVEL_6, "changing jobs needs")
     now_ms = services.clock.now_ms()
     command = ChangeJob(
-        job_id, changes, due_ms(times, now_ms) or now_ms if moved else None,
-        keys, changes_needs and keys is None, expected, notes,
+        job_id, changes, due_ms(times, now_ms) or now_ms if is_rescheduled else None,
+        keys, changes_needs and keys is None, expected_version, notes,
     )  # fmt: skip
-    async with reserve_job_quota(services, 0, wanted):
+    async with reserve_job_quota(services, 0, jobs_by_queue):
         result = await services.proposer.propose(command)
     if result is Rejected.NOT_READY and has_begun(services.raft.state, job_id):
-        raise ProblemError("conflict", BEGUN)
+        raise ProblemError("conflict", ALREADY_STARTED_MESSAGE)
     if isinstance(result, Rejected):
-        if result in REFUSED:
-            raise ProblemError("conflict", f"{REFUSED[result]}; nothing was changed")
+        if result in REJECTION_MESSAGES:
+            raise ProblemError("conflict", f"{REJECTION_MESSAGES[result]}; nothing was changed")
         raise refusal(result)
     view = await find_job(services, job_id)
     version = wait_reasons.version(services.raft.state, job_id)

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta, Raw
 from msgspec.structs import replace
 
-from cluster.actors.payloads.encryption_envelopes import GONE
+from cluster.actors.payloads.encryption_envelopes import KEY_DELETED_TEXT
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
@@ -26,7 +26,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.job_rendering import time_field, time_text
-from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, parse_cursor
 from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
@@ -41,18 +41,18 @@ from quorate.wire.question_answer_validation import misfit, unknown_part
 
 SECRET_BYTES = 16  # sent as hex, so that no program cuts punctuation off the end of the link
 SCANNED_MAX = 500  # questions scanned at a time when filtering by channel
-PAGING = "pagerduty"  # This kind of channel pages people until an alert is resolved.
+PAGERDUTY_KIND = "pagerduty"  # This kind of channel pages people until an alert is resolved.
 
 routes = Routes("questions")
 
 
-def require_askable(services: Services, asked: wire.Asked) -> None:
+def require_askable(services: Services, question: wire.Asked) -> None:
     """Raises ProblemError if the question's channel, reminder or answer schema is not usable."""
-    schema = bytes(asked.schema)
-    if asked.to is not None:
-        channel = channels(services.raft.state).find(with_tenant(asked.to))
-        if channel is None or channel.kind == PAGING:
-            lacks = (
+    schema = bytes(question.schema)
+    if question.to is not None:
+        channel = channels(services.raft.state).find(with_tenant(question.to))
+        if channel is None or channel.kind == PAGERDUTY_KIND:
+            reason = (
                 "there is no channel"
                 if channel is None
                 else "questions cannot be sent to the PagerDuty channel"
@@ -61,8 +61,8 @@ def require_askable(services: Services, asked: wire.Asked) -> None:
                 "create a channel with `quorate channels set`, then resume the job with "
                 "`quorate jobs retry ID`"
             )
-            raise ProblemError("unknown_channel", f"{lacks} {asked.to!r}: {advice}")
-        if 0 < asked.remind_seconds < wire.REMIND_SECONDS_MIN:
+            raise ProblemError("unknown_channel", f"{reason} {question.to!r}: {advice}")
+        if 0 < question.remind_seconds < wire.REMIND_SECONDS_MIN:
             message = f"the reminder interval must be {wire.REMIND_SECONDS_MIN:.0f} s or more"
             raise ProblemError("validation", message)
     if len(schema) > wire.SCHEMA_BYTES_MAX or is_too_deep(schema):
@@ -71,15 +71,15 @@ def require_askable(services: Services, asked: wire.Asked) -> None:
             "Schema) or nested too deeply: use a simpler type"
         )
         raise ProblemError("validation", message)
-    if unknown := unknown_part(_read(schema, "/question/schema")):
+    if unsupported := unknown_part(_decode_json(schema, "/question/schema")):
         raise ProblemError(
             "validation",
             "the question was not asked, because the cluster cannot validate this part of the "
-            f"answer's type: {unknown}; use a simpler type",
+            f"answer's type: {unsupported}; use a simpler type",
         )
 
 
-def _read(text: bytes, pointer: str) -> Any:
+def _decode_json(text: bytes, pointer: str) -> Any:
     """Decodes JSON. Raises ProblemError if it has a number that is out of range."""
     try:
         return msgspec.json.decode(text)
@@ -89,17 +89,17 @@ def _read(text: bytes, pointer: str) -> Any:
         ) from None
 
 
-def question_of(asked: wire.Asked | None) -> Question | None:
+def question_of(question: wire.Asked | None) -> Question | None:
     """Converts a worker's question to its form in the log, with a new secret for its link."""
-    if asked is None:
+    if question is None:
         return None
     return Question(
-        asked.text, bytes(asked.schema), with_tenant(asked.to or ""), asked.note,
-        secrets.token_hex(SECRET_BYTES) if asked.to else "", to_ms(asked.remind_seconds),
+        question.text, bytes(question.schema), with_tenant(question.to or ""), question.note,
+        secrets.token_hex(SECRET_BYTES) if question.to else "", to_ms(question.remind_seconds),
     )  # fmt: skip
 
 
-def _answer(row: Question) -> wire.QuestionView:
+def _question_view(row: Question) -> wire.QuestionView:
     schema: Any = Raw(row.schema or b"null")
     return wire.QuestionView(
         str(row.id), row.text, row.note, schema, row.end or "open", without_tenant(row.to) or None,
@@ -118,30 +118,32 @@ class QuestionsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 async def list_questions(call: Call[None, QuestionsQuery]) -> Page[wire.QuestionView]:
     state, query, principal = call.services.raft.state, call.query, PRINCIPAL.get()
     table, slices = questions(state), Slices(call.services.clock)
-    after = place_in(query.cursor, b"q", int) if query.cursor else 0
+    after = parse_cursor(query.cursor, b"q", int) if query.cursor else 0
     if query.job_id is not None:
         function = state.tables.functions.find(job_id_of(query.job_id) or 0)
         ids = [] if function is None else [wait.question for wait in function.waits]
         rows = [table.open[each] for each in ids if each > after]
-        found = [row for row in rows if principal.sees(row.queue) and _is_to(row, query.to)]
+        found = [row for row in rows if principal.sees(row.queue) and _is_sent_to(row, query.to)]
         return Page(
-            [_answer(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
+            [_question_view(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
         )
     found = []
     while len(found) <= query.limit:
         queues = (
-            [name for name in table.of_queue if principal.sees(name)] if principal.queues else None
+            [name for name in table.by_queue if principal.sees(name)] if principal.queues else None
         )
         rows = table.page(queues, after, query.limit + 1 if query.to is None else SCANNED_MAX)
         if not rows:
             break
         after = rows[-1].id
-        found += [row for row in rows if _is_to(row, query.to)]
+        found += [row for row in rows if _is_sent_to(row, query.to)]
         await slices.step()
-    return Page([_answer(row) for row in found[: query.limit]], _next_cursor(found, query.limit))
+    return Page(
+        [_question_view(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
+    )
 
 
-def _is_to(row: Question, to: str | None) -> bool:
+def _is_sent_to(row: Question, to: str | None) -> bool:
     return to is None or row.to == with_tenant(to)
 
 
@@ -159,7 +161,7 @@ def _find(call: Call[Any, Any]) -> Question:
 
 @routes.add("GET", "/v1/questions/{question_id}", "Show a question", need=OPERATE_QUEUE)
 async def get_question(call: Call[None, ReadQuery]) -> wire.QuestionView:
-    return _answer(_find(call))
+    return _question_view(_find(call))
 
 
 @routes.add(
@@ -187,17 +189,17 @@ async def _answer_question(
         raise ProblemError("payload_too_large", message)
     if is_too_deep(value):
         raise ProblemError("validation", "the answer is nested too deeply", pointer="/value")
-    if found := misfit(
-        msgspec.json.decode(decrypt_payload(services, row.schema)), _read(value, "/value")
+    if mismatch := misfit(
+        msgspec.json.decode(decrypt_payload(services, row.schema)), _decode_json(value, "/value")
     ):
-        raise ProblemError("validation", found.text, pointer=f"/value{found.pointer}")
+        raise ProblemError("validation", mismatch.text, pointer=f"/value{mismatch.pointer}")
     result = await services.proposer.propose(AnswerQuestion(row.id, value, by))
-    now = questions(services.raft.state).find(row.id) or row
+    current = questions(services.raft.state).find(row.id) or row
     if result == Rejected.ENDED:
-        _require_open(services, now)
+        _require_open(services, current)
     if isinstance(result, Rejected):
         raise refusal(result, about=questions(services.raft.state))
-    return _answer(now)
+    return _question_view(current)
 
 
 def _require_open(services: Services, row: Question) -> None:
@@ -218,15 +220,19 @@ def _require_open(services: Services, row: Question) -> None:
 LINK: dict[str, Any] = {"path": "/v1/answers/{link}", "need": OPEN}
 
 
-def _linked(call: Call[Any, Any]) -> Question:
+def _question_of_link(call: Call[Any, Any]) -> Question:
     """Returns the question of the link in the URL. Raises ProblemError if its secret is wrong."""
-    name, _, secret = call.path("link").partition("-")
+    question_id, _, secret = call.path("link").partition("-")
     table = questions(call.services.raft.state)
-    row = table.find(job_id_of(name) or 0)
-    known = "" if row is None else call.services.data_keys.opened_text(row.secret)
-    if known == GONE.decode():  # The tenant was deleted.
-        known = ""
-    if row is None or not known or not hmac.compare_digest(known.encode(), secret.encode()):
+    row = table.find(job_id_of(question_id) or 0)
+    expected_secret = "" if row is None else call.services.data_keys.decrypt_text(row.secret)
+    if expected_secret == KEY_DELETED_TEXT.decode():  # The tenant was deleted.
+        expected_secret = ""
+    if (
+        row is None
+        or not expected_secret
+        or not hmac.compare_digest(expected_secret.encode(), secret.encode())
+    ):
         raise ProblemError(
             "unknown_question",
             "this link for answering a job's question is incomplete or wrong, or its question "
@@ -242,7 +248,7 @@ def _without_private_fields(view: wire.QuestionView) -> wire.QuestionView:
 
 @routes.add("GET", summary="Show a question by its link", **LINK)
 async def get_linked(call: Call[None, ReadQuery]) -> wire.QuestionView:
-    return _without_private_fields(_answer(_linked(call)))
+    return _without_private_fields(_question_view(_question_of_link(call)))
 
 
 @routes.add(
@@ -251,12 +257,14 @@ async def get_linked(call: Call[None, ReadQuery]) -> wire.QuestionView:
 )  # fmt: skip
 async def answer_linked(call: Call[wire.AnswerRequest, Query]) -> wire.QuestionView:
     """The link needs no API key and accepts only one answer."""
-    services, row, name = call.services, _linked(call), call.body.name.strip()
+    services, row, name = call.services, _question_of_link(call), call.body.name.strip()
     tenant = services.data_keys.owner_of(row.to)
     prefix = "" if tenant == NO_TENANT else f"{tenant}."
-    sent = f"the link sent to {row.to.removeprefix(prefix)}"
+    link_description = f"the link sent to {row.to.removeprefix(prefix)}"
     if views.access_activation(services.raft.state) is not None:  # else there is no audit trail
-        SIGNER.set(f"{sent} ({prefix}link)")
+        SIGNER.set(f"{link_description} ({prefix}link)")
     return _without_private_fields(
-        await _answer_question(call, row, f"{name}, by {sent}" if name else sent)
+        await _answer_question(
+            call, row, f"{name}, by {link_description}" if name else link_description
+        )
     )

@@ -20,10 +20,10 @@ from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.jobs.description_and_metadata import extras_of, notes_of
 from cluster.api.jobs.keys_and_worker_requirements import (
     are_labels,
-    is_keyed,
+    clear_side_table_fields,
+    has_side_table_fields,
     keys_of,
     only_keys,
-    without_keys,
 )
 from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.api.jobs.many.batch_body import (
@@ -34,7 +34,7 @@ from cluster.api.jobs.many.batch_body import (
 )
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.machine.commands import (
-    FOLLOWING,
+    IN_ORDER_POLICIES,
     ON_CONFLICT_AFTER,
     ON_CONFLICT_IN_ORDER,
     ON_CONFLICT_IN_STRICT_ORDER,
@@ -66,8 +66,8 @@ from quorate.wire.schedule_logical_time import LogicalTime
 from quorate.wire.schedules import ScheduleRequest
 
 # Advice for a payload that is too large. Clients can offload only job and workflow payloads.
-BY_STORE = "set QUORATE_LARGE_OUTPUTS"
-BY_ADDRESS = "store the data elsewhere and put its address in the payload"
+ADVICE_USE_STORE = "set QUORATE_LARGE_OUTPUTS"
+ADVICE_SEND_ADDRESS = "store the data elsewhere and put its address in the payload"
 INSTANT_MS_END = 253_076_227_200_000  # 9989-09-01; earlier times are valid in every time zone
 PAST_SLACK_MS = 1_000  # allows for the transit time of a run_at of "now"
 PRIORITIES = {"critical": 1, "high": 3, "normal": 5, "low": 8}
@@ -114,7 +114,9 @@ def priority_of(value: int | str | UnsetType | None) -> int:
     return value if isinstance(value, int) else PRIORITIES[value]
 
 
-def payload_of(payload: Raw | UnsetType, settings: Settings, advice: str = BY_ADDRESS) -> bytes:
+def payload_of(
+    payload: Raw | UnsetType, settings: Settings, advice: str = ADVICE_SEND_ADDRESS
+) -> bytes:
     """Returns the payload's JSON text. Raises ProblemError when it is larger than the limit."""
     if payload is UNSET:
         return ABSENT
@@ -123,7 +125,7 @@ def payload_of(payload: Raw | UnsetType, settings: Settings, advice: str = BY_AD
     return text
 
 
-def check_payload(text: bytes, settings: Settings, advice: str = BY_ADDRESS) -> None:
+def check_payload(text: bytes, settings: Settings, advice: str = ADVICE_SEND_ADDRESS) -> None:
     """Raises ProblemError if the payload is too large or nested too deeply."""
     size, bytes_max = len(text), settings.payload_max_bytes
     if size > bytes_max:
@@ -158,7 +160,9 @@ def tags_of(request: Definition) -> tuple[str, ...]:
     return tuple(tags)
 
 
-def definition_payload(request: Definition, settings: Settings, advice: str = BY_STORE) -> bytes:
+def definition_payload(
+    request: Definition, settings: Settings, advice: str = ADVICE_USE_STORE
+) -> bytes:
     if request.command is None:
         return payload_of(request.payload, settings, advice)
     text = _command_payload(request.command)
@@ -237,29 +241,29 @@ def group_of(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
         or request.on_failure is not None
         or request.logical_time is not None
     ):
-        return _linked(group, request, settings)
+        return _linked_group(group, request, settings)
     return group
 
 
-def _linked(group: JobGroup, request: JobRequest, settings: Settings) -> LinkedGroup:
+def _linked_group(group: JobGroup, request: JobRequest, settings: Settings) -> LinkedGroup:
     """Adds the request's dependencies, locks and follow-up jobs to the group. The outcomes of the
     dependencies are looked up later."""
-    waits_for: list[Dependency] = []
-    for place, job_id in enumerate(request.depends_on or ()):
+    dependencies: list[Dependency] = []
+    for position, job_id in enumerate(request.depends_on or ()):
         try:
-            waits_for.append(Dependency(parse_job_id(job_id)))
+            dependencies.append(Dependency(parse_job_id(job_id)))
         except ProblemError as problem:
-            raise validation_error(f"/depends_on/{place}", problem.detail) from None
+            raise validation_error(f"/depends_on/{position}", problem.detail) from None
     fields = {name: getattr(group, name) for name in JobGroup.__struct_fields__}
     queue_timeout_s = request.queue_timeout_seconds
-    waits = bool(waits_for or request.locks)
+    waits = bool(dependencies or request.locks)
     if waits and queue_timeout_s is not None:
         fields["expires_at_ms"] = 0  # The queue timeout starts when the wait ends.
     if request.logical_time is not None:
         fields["logical"] = logical_time_of(request.logical_time)
     return (DatedGroup if "logical" in fields else LinkedGroup)(
         **fields,
-        depends_on=tuple(waits_for),
+        depends_on=tuple(dependencies),
         queue_timeout_ms=to_ms(queue_timeout_s or 0) if waits else 0,
         on_success=callback_of(request.on_success, "/on_success", settings),
         on_failure=callback_of(request.on_failure, "/on_failure", settings),
@@ -299,25 +303,25 @@ def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) 
     """Builds the `Callback` for a follow-up or undo job, which receives another job's outcome."""
     if request is None:
         return None
-    follows = request if isinstance(request, CallbackRequest) else CallbackRequest()
+    follow_ups = request if isinstance(request, CallbackRequest) else CallbackRequest()
     try:
         require_rules(request)
         spec, payload = spec_of(request, settings), definition_payload(request, settings)
         require_queue(spec.queue)
         return Callback(
             spec,
-            opening_of(payload),
+            unclosed_payload(payload),
             to_ms(request.queue_timeout_seconds or 0),
             to_ms(request.total_timeout_seconds or 0),
-            callback_of(follows.on_success, "/on_success", settings),
-            callback_of(follows.on_failure, "/on_failure", settings),
+            callback_of(follow_ups.on_success, "/on_success", settings),
+            callback_of(follow_ups.on_failure, "/on_failure", settings),
             needs_of(request),
         )
     except ProblemError as problem:
         raise problem.with_pointer_prefix(pointer) from None
 
 
-def opening_of(payload: bytes) -> bytes:
+def unclosed_payload(payload: bytes) -> bytes:
     """Returns the payload without its closing brace, ready for the field `job` to be appended.
     Raises ProblemError if the payload is not an object or already has that field."""
     if payload == ABSENT:
@@ -354,7 +358,7 @@ def single_job_group(request: JobRequest, now_ms: int, settings: Settings) -> Jo
 def _unique_ttl_ms(request: JobRequest, settings: Settings) -> int:
     """Returns how long the unique key outlives its job, so that a late retry is deduplicated. For
     modes that run one job after another, it returns `delay_max_seconds` in ms."""
-    if ON_CONFLICT[request.on_conflict] in FOLLOWING:
+    if ON_CONFLICT[request.on_conflict] in IN_ORDER_POLICIES:
         return to_ms(request.delay_max_seconds or 0)
     ttl_s = request.unique_ttl_seconds
     return to_ms(settings.idempotency_ttl_seconds if ttl_s is None else ttl_s)
@@ -366,7 +370,9 @@ def _expires_ms(request: JobRequest, starts_ms: int) -> int:
             0 if (wait_s := request.queue_timeout_seconds) is None else starts_ms + to_ms(wait_s)
         )
         return (
-            mark_as_computed(ends_ms) if ON_CONFLICT[request.on_conflict] in FOLLOWING else ends_ms
+            mark_as_computed(ends_ms)
+            if ON_CONFLICT[request.on_conflict] in IN_ORDER_POLICIES
+            else ends_ms
         )
     expires_ms = instant_ms(request.expires_at, "/expires_at")
     if expires_ms <= starts_ms:
@@ -416,17 +422,17 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
         if key is not None:
             request.unique_key = "+"
         if request != head:
-            is_like, job_keys = False, request.keys
+            fits_group, job_keys = False, request.keys
             if request.traceparent is not None:
                 payload = _with_origin(payload, request)
-                is_like = job_keys is None and request == head
+                fits_group = job_keys is None and request == head
             if job_keys is not None:
                 request.keys = None  # usually only the keys differ
-                is_like = request == head and are_labels(job_keys)
-            if is_like and job_keys is not None:
+                fits_group = request == head and are_labels(job_keys)
+            if fits_group and job_keys is not None:
                 work_bytes += PRIORITY_COSTS_BYTES * len(job_keys)
                 grouped.keys[position] = job_keys
-            elif job_keys is not None or is_keyed(request):
+            elif job_keys is not None or has_side_table_fields(request):
                 request.keys = job_keys
                 try:
                     work_bytes += GROUP_COSTS_BYTES
@@ -434,26 +440,30 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                 except ProblemError as error:
                     errors[position] = error
                     continue
-                without_keys(request)
-                is_like = request == head
-            if not is_like and head is not None and _is_like(request, head, grouped.groups):
-                is_like = True
+                clear_side_table_fields(request)
+                fits_group = request == head
+            if (
+                not fits_group
+                and head is not None
+                and _differs_only_in_priority(request, head, grouped.groups)
+            ):
+                fits_group = True
                 work_bytes += PRIORITY_COSTS_BYTES
                 if priorities is None:
                     priorities = bytearray([grouped.groups[-1].spec.priority]) * len(payloads)
-            if not is_like:
+            if not fits_group:
                 work_bytes += GROUP_COSTS_BYTES
             if work_bytes > BYTES_AT_ONCE:
                 yield
                 work_bytes = 0
-            if not is_like:
+            if not fits_group:
                 try:
                     require_rules(request)
                     group = group_of(request, now_ms, settings)
                 except ProblemError as error:
                     errors[position] = error
                     continue
-                _mix(grouped.groups, priorities)
+                _apply_mixed_priorities(grouped.groups, priorities)
                 priorities = None
                 head, payloads, keys = request, group.payloads, group.unique_keys
                 grouped.groups.append(group)
@@ -467,7 +477,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                 yield
                 work_bytes = 0
             try:
-                check_payload(text, settings, BY_STORE)
+                check_payload(text, settings, ADVICE_USE_STORE)
             except ProblemError as error:
                 errors[position] = error
                 continue
@@ -476,7 +486,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
             priorities.append(priority_of(request.priority))
         elif keys is not None:
             keys.append(key or "")
-    _mix(grouped.groups, priorities)
+    _apply_mixed_priorities(grouped.groups, priorities)
     if errors:
         grouped.groups = [group for group in grouped.groups if group.payloads]
     count = len(requests)
@@ -494,13 +504,13 @@ def _group_homogeneous(
     grouped: Grouped, head: JobRequest, payloads: list[bytes], now_ms: int, settings: Settings
 ) -> Grouped:
     """Builds the single group of a homogeneous batch, whose jobs all have the options of `head`."""
-    places = range(len(payloads))
+    positions = range(len(payloads))
     try:
         group = _group_of_plain(head, now_ms, settings)
         group.payloads.extend(payloads)
-        grouped.groups, grouped.heads, grouped.accepted = [group], [head], places
+        grouped.groups, grouped.heads, grouped.accepted = [group], [head], positions
     except ProblemError as error:
-        grouped.errors = dict.fromkeys(places, error)
+        grouped.errors = dict.fromkeys(positions, error)
     return grouped
 
 
@@ -511,7 +521,9 @@ def _with_origin(payload: Raw | UnsetType, request: JobRequest) -> Raw:
     return Raw(with_origin(text, traceparent))
 
 
-def _is_like(request: JobRequest, head: JobRequest, groups: list[JobGroup]) -> bool:
+def _differs_only_in_priority(
+    request: JobRequest, head: JobRequest, groups: list[JobGroup]
+) -> bool:
     """Returns whether `request` differs from `head` only in its priority. Jobs with unique keys or
     links to other jobs never share a group across priorities."""
     if request.priority == head.priority:
@@ -519,12 +531,12 @@ def _is_like(request: JobRequest, head: JobRequest, groups: list[JobGroup]) -> b
     if head.unique_key is not None or type(groups[-1]) is not JobGroup:
         return False
     priority, request.priority = request.priority, head.priority
-    is_like = request == head
+    is_equal = request == head
     request.priority = priority
-    return is_like
+    return is_equal
 
 
-def _mix(groups: list[JobGroup], priorities: bytearray | None) -> None:
+def _apply_mixed_priorities(groups: list[JobGroup], priorities: bytearray | None) -> None:
     """Turns the last group into a `MixedGroup` if its jobs have different priorities."""
     if priorities is not None:
         last = groups[-1]

@@ -22,7 +22,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.secrets import granted_names
 from cluster.api.jobs.lookup_and_listing import parse_job_id
-from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.durable.step_journal import Record
 from cluster.machine.shared_value_types import JobSpec
 from cluster.step_result_spilling import with_values
@@ -61,18 +61,18 @@ async def with_data_quoted(
         move = msgspec.structs.replace(move, value=Raw(text))
     if not references.has_text_reference(text):
         return move
-    names = _in_payload(services, spec, decrypt_payload(services, payload))
-    names |= await _in_records(services, parse_job_id(move.job_id))
+    names = _secret_names_in_payload(services, spec, decrypt_payload(services, payload))
+    names |= await _secret_names_in_records(services, parse_job_id(move.job_id))
     return msgspec.structs.replace(move, value=Raw(references.with_names_quoted(text, names)))
 
 
-def _in_payload(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
+def _secret_names_in_payload(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
     """Returns the secret names that the payload mentions but that were not expanded in it."""
     expanded = dict.fromkeys(granted_names(services, spec, payload), b"")
     return references.mentioned_in(references.filled(payload, expanded))
 
 
-async def _in_records(services: Services, job_id: int) -> set[str]:
+async def _secret_names_in_records(services: Services, job_id: int) -> set[str]:
     row = services.raft.state.tables.functions.find(job_id)
     records = () if row is None else row.records
     start, names = 0, set[str]()
@@ -80,8 +80,8 @@ async def _in_records(services: Services, job_id: int) -> set[str]:
     if scan is not None and scan.length <= len(records) and records[scan.length - 1] is scan.last:
         start, names = scan.length, {*scan.names}
     slices = Slices(services.clock)
-    for some in lists_by_weight(records[start:], lambda part: sum([each.size for each in part])):
-        for record in await with_values(some):
+    for batch in chunks_by_weight(records[start:], lambda part: sum([each.size for each in part])):
+        for record in await with_values(batch):
             await slices.step()
             names |= references.mentioned_in(decrypt_payload(services, bytes(record.value)))
     if records and len(names) <= CACHED_NAMES_MAX:

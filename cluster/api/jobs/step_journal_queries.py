@@ -20,7 +20,7 @@ from cluster.machine.durable.cleanup_on_cancel import FORCE_AFTER_MS
 from cluster.machine.durable.step_journal import SLEPT, TRIED, AdvanceFunctions, Begin, Function
 from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
-from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.views import JobView
 from cluster.step_result_spilling import with_values
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
@@ -28,10 +28,10 @@ from quorate.wire.jobs import TimelineEvent
 
 NAMES_REPORTED_MAX = 20
 WAITS_REPORTED_MAX = 10
-NO_ROOM = f"the cluster is short of room for step results. {ADVICE}"
+NO_ROOM_MESSAGE = f"the cluster is short of room for step results. {ADVICE}"
 
 
-def _read(name: bytes) -> Any:
+def _decode_step_name(name: bytes) -> Any:
     """Decodes the name of a step. Earlier releases saved names such as 1e999, which are shown as
     text."""
     try:
@@ -44,7 +44,7 @@ async def function_of(services: Services, view: JobView) -> Function | None:
     """Returns a job's saved steps and waits, from the state or else from this node's history."""
     row = services.raft.state.tables.functions.find(view.id)
     if row is None and lifecycle.is_finished(view.state):
-        row = await services.history.functions.find(view.id)
+        row = await services.history.step_journals.find(view.id)
     return row
 
 
@@ -52,17 +52,17 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
     """Returns how many records had been saved when the step `wanted` began. The step is given by
     its name or its display text. Raises ProblemError, listing the existing names, if not found."""
     records = row.records if row is not None else ()
-    names = [_read(decrypt_payload(services, record.name)) for record in records]
+    names = [_decode_step_name(decrypt_payload(services, record.name)) for record in records]
     texts = [name_text(name) for name in names]
-    found = [n for n, name in enumerate(names) if name == wanted and type(name) is type(wanted)]
-    found = found or [n for n, text in enumerate(texts) if text == wanted]
-    if found:
-        return min(records[n].began for n in found)
+    matches = [n for n, name in enumerate(names) if name == wanted and type(name) is type(wanted)]
+    matches = matches or [n for n, text in enumerate(texts) if text == wanted]
+    if matches:
+        return min(records[n].began for n in matches)
     detail = "the job has saved no steps"
     if texts and PRINCIPAL.get().sees_payloads:
-        some = [*dict.fromkeys(texts)]
-        more = ", ..." if len(some) > NAMES_REPORTED_MAX else ""
-        detail = f"its steps are: {', '.join(some[:NAMES_REPORTED_MAX])}{more}"
+        distinct_names = [*dict.fromkeys(texts)]
+        more = ", ..." if len(distinct_names) > NAMES_REPORTED_MAX else ""
+        detail = f"its steps are: {', '.join(distinct_names[:NAMES_REPORTED_MAX])}{more}"
     elif texts:
         detail = "step names are shown only to API keys that may see payloads"
     raise validation_error(
@@ -70,14 +70,14 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
     )
 
 
-async def steps_for(
+async def copy_steps_command(
     services: Services, row: Function | None, step: Any, queues: tuple[str, str]
 ) -> AdvanceFunctions:
     """Builds the command that gives a clone the original's records from before `step`. `queues`
     holds the original's queue and the clone's. Raises ProblemError."""
-    first = records_before_step(services, row, step)
-    kept = row.records[:first] if row is not None else ()
-    if sum(record.size for record in kept) > STEP_BYTES_MAX:
+    record_count = records_before_step(services, row, step)
+    copied_records = row.records[:record_count] if row is not None else ()
+    if sum(record.size for record in copied_records) > STEP_BYTES_MAX:
         detail = (
             f"the results before this step have more than {STEP_BYTES_MAX} bytes: clone the "
             "job without from_step"
@@ -88,7 +88,7 @@ async def steps_for(
             "/queue",
             "saved steps cannot be copied to another tenant; choose a queue of the same tenant",
         )
-    return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(await with_values(kept)))])
+    return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(await with_values(copied_records)))])
 
 
 def is_suspended_for_capacity(view: JobView) -> bool:
@@ -105,42 +105,48 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
     functions, now_ms = services.raft.state.tables.functions, services.raft.now_ms
     row = functions.find(view.id)
     is_running, level = view.state == lifecycle.RUNNING, services.raft.state.level
-    if services.step_capacity.pause_seconds(view.id, takes_turn=False):
+    if services.step_capacity.pause_seconds(view.id, takes_permit=False):
         # Until a job has saved something, nobody knows whether it is a durable function.
         subject = "it cannot" if row is not None else "if it is a durable function, it cannot"
-        yield f"{subject} start a step: {NO_ROOM}", 0
+        yield f"{subject} start a step: {NO_ROOM_MESSAGE}", 0
     elif row and is_running and not functions.has_room(row, STEP_BYTES_MAX, level):
         yield "step storage is nearly full, so a large step result would have to wait for room", 0
     if row is None:
         return
     if row.cancellation() is not None:
-        again = f"cancel it again at least {FORCE_AFTER_MS // 1000} seconds after the first time"
-        yield f"it was cancelled and ends after its clean-up steps; to skip them, {again}", 0
+        force_advice = (
+            f"cancel it again at least {FORCE_AFTER_MS // 1000} seconds after the first time"
+        )
+        yield f"it was cancelled and ends after its clean-up steps; to skip them, {force_advice}", 0
     for wait in row.waits[:WAITS_REPORTED_MAX]:
-        what = f"job {wait.awaited_job}" if wait.awaited_job else _named(services, wait.name)
+        awaited = (
+            f"job {wait.awaited_job}"
+            if wait.awaited_job
+            else _step_display_name(services, wait.name)
+        )
         if is_receive(wait):
-            topics = " or ".join(name.removeprefix(MAILBOX) for name in wait.events)
-            what = f"a message with topic {topics} (`quorate messages send {view.id}`)"
+            topics = " or ".join(name.removeprefix(TOPIC_PREFIX) for name in wait.events)
+            awaited = f"a message with topic {topics} (`quorate messages send {view.id}`)"
         elif wait.events:
             events = " or ".join(map(without_tenant, wait.events))
-            what = f"event {events}"
+            awaited = f"event {events}"
         elif wait.question:
-            what = f"an answer to question {wait.question} (`quorate questions list`)"
+            awaited = f"an answer to question {wait.question} (`quorate questions list`)"
         until = f" until {time_text(wait.due_ms)}" if wait.due_ms else ""
-        yield f"it waits for {what}{until}", wait.due_ms
+        yield f"it waits for {awaited}{until}", wait.due_ms
     latest = {record.name: record for record in row.records if record.at_ms > now_ms}
     for record in [*latest.values()][:WAITS_REPORTED_MAX]:
-        name, at = _named(services, record.name), time_text(record.at_ms)
+        name, at = _step_display_name(services, record.name), time_text(record.at_ms)
         if record.kind == SLEPT:
             yield f"it sleeps ({name}) until {at}", record.at_ms
         elif record.kind == TRIED:
             yield f"{name} has failed and is tried again at {at}", record.at_ms
 
 
-def _named(services: Services, name: bytes) -> str:
+def _step_display_name(services: Services, name: bytes) -> str:
     """Returns a step's display name. It is hidden like a payload, as it may have personal data."""
     return (
-        name_text(_read(decrypt_payload(services, name)))
+        name_text(_decode_step_name(decrypt_payload(services, name)))
         if PRINCIPAL.get().sees_payloads
         else "a step"
     )
@@ -150,9 +156,9 @@ def add_waits(events: list[TimelineEvent], row: Function | None) -> None:
     """Adds one `waited` event to the timeline that sums up all suspensions of the function."""
     if row is None or not row.times_away:
         return
-    often = "once" if row.times_away == 1 else f"{row.times_away} times"
-    detail = TimelineEvent(
-        time_field(row.left_ms), "waited", None, None, f"{often}, without occupying a worker"
+    times = "once" if row.times_away == 1 else f"{row.times_away} times"
+    waited_event = TimelineEvent(
+        time_field(row.left_ms), "waited", None, None, f"{times}, without occupying a worker"
     )
-    later = (n for n, each in enumerate(events) if n and (not each.at or each.at > detail.at))  # type: ignore[operator]
-    events.insert(next(later, len(events)), detail)
+    later = (n for n, each in enumerate(events) if n and (not each.at or each.at > waited_event.at))  # type: ignore[operator]
+    events.insert(next(later, len(events)), waited_event)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-BETWEEN = "\n"  # cannot occur in a key or a task name
+SEPARATOR = "\n"  # cannot occur in a key or a task name
 
 
 def stored_key(key: str, name: str) -> str:
-    return f"{key}{BETWEEN}{name}"
+    return f"{key}{SEPARATOR}{name}"
 
 
 def key_without_task(stored: str) -> str:
     """Returns the unique key without the task name. Older releases stored keys in this form."""
-    return stored.partition(BETWEEN)[0]
+    return stored.partition(SEPARATOR)[0]

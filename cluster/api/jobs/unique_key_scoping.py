@@ -18,9 +18,9 @@ from cluster.api.errors import require_level
 from cluster.api.jobs.lookup_and_listing import finished_view
 from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
-from cluster.machine.commands import FOLLOWING, JobGroup
+from cluster.machine.commands import IN_ORDER_POLICIES, JobGroup
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10, LEVEL_12
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import CACHED
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import CACHE_KEY_SUFFIX
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_CACHE,
     ON_CONFLICT_REPLACE,
@@ -36,30 +36,33 @@ async def scope_keys_to_tasks(services: Services, groups: list[JobGroup]) -> Non
     if level < LEVEL_6:
         return
     for group in groups:
-        if group.on_conflict in FOLLOWING:
+        if group.on_conflict in IN_ORDER_POLICIES:
             require_level(level, LEVEL_10, "ordering jobs by their unique key needs")
         keys = group.unique_keys
         if keys and group.on_conflict == ON_CONFLICT_CACHE:
             await _use_cache(services, group, keys)
             continue
-        for place, key in enumerate(keys or ()):
+        for position, key in enumerate(keys or ()):
             assert keys is not None
-            if key and not await _is_held_for(services, key, group.spec.name):
-                keys[place] = stored_key(key, group.spec.name)
+            if key and not await _is_legacy_key_held(services, key, group.spec.name):
+                keys[position] = stored_key(key, group.spec.name)
 
 
 async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> None:
     """Turns a group's keys into cache keys. If the history has lost a cached result, the group
     replaces finished jobs instead of returning them."""
     queue, state, mode = group.spec.queue, services.raft.state, ON_CONFLICT_RETURN
-    envelopes, slices = services.data_keys.sealing(queue), Slices(services.clock)
-    for place, key in enumerate(keys):
+    envelopes, slices = services.data_keys.cipher_for_sealing(queue), Slices(services.clock)
+    for position, key in enumerate(keys):
         await slices.step()
-        given = unique_key_of(queue, key)
+        client_key = unique_key_of(queue, key)
         # A plain hash of the arguments would let a reader of the log test guesses.
-        hidden = given if envelopes is None else f"cache:{envelopes.digest(given)}"
-        keys[place] = stored_key(key.removesuffix(given) + hidden, group.spec.name) + CACHED
-        holder = views.key_holder(state, keys[place])
+        hashed_key = client_key if envelopes is None else f"cache:{envelopes.digest(client_key)}"
+        keys[position] = (
+            stored_key(key.removesuffix(client_key) + hashed_key, group.spec.name)
+            + CACHE_KEY_SUFFIX
+        )
+        holder = views.key_holder(state, keys[position])
         if holder and mode == ON_CONFLICT_RETURN and views.job(state, holder) is None:
             await services.raft.between_entries()
             if await services.history.lookup(holder) is None:
@@ -67,7 +70,7 @@ async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> No
     force_setattr(group, "on_conflict", mode)
 
 
-async def _is_held_for(services: Services, key: str, name: str) -> bool:
+async def _is_legacy_key_held(services: Services, key: str, name: str) -> bool:
     """Returns whether a job of this task holds the key in the old form, without a task name."""
     holder = views.key_holder(services.raft.state, key)
     if not holder:
@@ -80,7 +83,9 @@ async def _is_held_for(services: Services, key: str, name: str) -> bool:
     return ended is None or finished_view(ended).spec.name == name
 
 
-def holders(services: Services, key: str, name: str, in_queue: str = "") -> Iterator[int]:
+def unique_key_holders(
+    services: Services, key: str, name: str, in_queue: str = ""
+) -> Iterator[int]:
     """Yields the ids of the jobs that hold this task's unique key. For an API key that is limited
     to some queues, each queue can have its own holder. With `in_queue`, holders are found whether
     or not the submitter's key was limited, and the caller must drop the jobs of other queues."""
@@ -89,7 +94,7 @@ def holders(services: Services, key: str, name: str, in_queue: str = "") -> Iter
     if PRINCIPAL.get().queues and not in_queue:
         queues = [*filter(PRINCIPAL.get().sees, state.tables.queues)]
     for queue in queues:
-        given = queue_scoped_key(queue, key) if queue else key
-        for stored in (stored_key(given, name), given):
+        scoped_key = queue_scoped_key(queue, key) if queue else key
+        for stored in (stored_key(scoped_key, name), scoped_key):
             if holder := views.key_holder(state, stored):
                 yield holder

@@ -129,7 +129,7 @@ class ValidatedOptionsCache:
     def _stamp(self, principal: Principal, queue: str) -> tuple[object, ...]:
         tables = self._services.raft.state.tables
         return (
-            tables.keys.mark,  # It also changes when a snapshot replaces the state.
+            tables.keys.cache_token,  # It also changes when a snapshot replaces the state.
             tables[Declarations].writes,
             tables.controls.queues.get(queue),
             principal.tenant and tables.tenants.find(principal.tenant),

@@ -18,26 +18,30 @@ from cluster.api.access.tenant_name_prefixes import task_name_for_caller, withou
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.job_rendering import time_field, time_text, worker_text
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
-from cluster.api.jobs.step_journal_queries import NO_ROOM, is_suspended_for_capacity, waits_of
+from cluster.api.jobs.step_journal_queries import (
+    NO_ROOM_MESSAGE,
+    is_suspended_for_capacity,
+    waits_of,
+)
 from cluster.machine import views
-from cluster.machine.access.tenant_task_names import own_task
+from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.assignment_limit_checks import Demand
 from cluster.machine.limits.circuit_breakers import breaker_of
 from cluster.machine.limits.table import Subject, rate_text
 from cluster.machine.locks import Lock
-from cluster.machine.queue_and_task_controls import EVERY
+from cluster.machine.queue_and_task_controls import ALL_QUEUES
 from cluster.machine.views import JobView
 from cluster.machine.workers import table
 from cluster.machine.workers.job_requirements import (
+    AMOUNT_SCALE,
     NO_RELEASE,
-    PARTS,
     Wants,
     amount_text,
     release_of,
 )
 from cluster.policy.dispatch import blocking_gates
-from cluster.policy.load_shedding import HELD_FROM
+from cluster.policy.load_shedding import HELD_PRIORITY_MIN
 from cluster.projections.gate_facts_from_job_view import facts_of
 from quorate.wire.jobs import Obstacle, StartEstimate, Why
 from quorate.wire.parsing.app_release_label import RELEASE
@@ -45,10 +49,13 @@ from quorate.wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 
 routes = Routes("jobs")
 
-LATE_S = 1
-UNFORESEEN = ("breaker_open", "overload")  # The end of these obstacles cannot be predicted.
+LATE_START_S = 1
+UNPREDICTABLE_GATES = (
+    "breaker_open",
+    "overload",
+)  # The end of these obstacles cannot be predicted.
 WORKERS_SCANNED_MAX = 2_000
-ENGINES = {  # built-in tasks that a worker runs only when started with a flag
+ENGINE_HINTS = {  # built-in tasks that a worker runs only when started with a flag
     name: f", which needs a worker started with --{flag}"
     for name, flag in (
         ("container", "containers"), ("kubernetes", "kubernetes"), ("ray", "ray"), ("dask", "dask"),
@@ -75,7 +82,7 @@ NAMES_COMPARED_MAX = 100  # on each side of the name's position in sorted order
     "/v1/jobs/{job_id}/why",
     "Say what a job waits for, or why it ran where and when it did",
     need=READ_QUEUE,
-    often=True,
+    is_frequent=True,
 )
 async def why_job(call: Call[None, Query]) -> Why:
     services = call.services
@@ -83,17 +90,19 @@ async def why_job(call: Call[None, Query]) -> Why:
     status = lifecycle.STATUS[view.state]
     if status != "pending":
         return Why(str(view.id), status, _explain_start(services, view), [], None, None)
-    obstacles = [*_not_due(services, view), *_closed_gates(services, view)]
+    obstacles = [*_not_due_obstacles(services, view), *_closed_gates(services, view)]
     position, estimate = None, None
     row = wait_reasons.live_row(services.raft.state, view.id)
     if services.raft.is_leader and view.state == lifecycle.READY and row is not None:
-        position = services.ready.before(row)
-        obstacles += _in_line(services, view, position)
+        position = services.ready.jobs_ahead(row)
+        obstacles += _queueing_obstacles(services, view, position)
         now_ms = services.clock.now_ms()
-        turn_ms = services.ready.turn_ms(row, position, now_ms)
-        passes = all(each.kind == "passes" and each.gate not in UNFORESEEN for each in obstacles)
-        if turn_ms is not None and passes:
-            soonest_ms = wait_reasons.soonest_ms(services.raft.state, view, position)
+        turn_ms = services.ready.estimate_wait_ms(row, position, now_ms)
+        all_temporary = all(
+            each.kind == "passes" and each.gate not in UNPREDICTABLE_GATES for each in obstacles
+        )
+        if turn_ms is not None and all_temporary:
+            soonest_ms = wait_reasons.earliest_start_ms(services.raft.state, view, position)
             start_times = [max(now_ms + each, soonest_ms) for each in turn_ms]
             estimate = StartEstimate(*map(time_field, start_times))
     text = (
@@ -106,36 +115,40 @@ async def why_job(call: Call[None, Query]) -> Why:
 # -- what holds it -------------------------------------------------------------------------------
 
 
-def _not_due(services: Services, view: JobView) -> Iterator[Obstacle]:
+def _not_due_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
     until = time_text(view.run_at_ms)
     if view.needs_lock:
-        held = [
+        lock_texts = [
             f"lock {each.name} is held by {', '.join(holder.owner for holder in each.holders[:5])}"
             for each in _locks(services, view)
         ]
         yield Obstacle(
-            "locks", ", ".join(held) or "other jobs are ahead of it in line for its locks", "passes"
+            "locks",
+            ", ".join(lock_texts) or "other jobs are ahead of it in line for its locks",
+            "passes",
         )
-    elif view.run_at_ms == lifecycle.FOR_JOBS_MS:
+    elif view.run_at_ms == lifecycle.BLOCKED_DUE_MS:
         ids = wait_reasons.waits_for(services.raft.state, view.id)
-        named = ", ".join(map(str, ids[:10])) + (" ..." if len(ids) > 10 else "")
-        if wait_reasons.is_dead_before(services.raft.state, view.id):
-            text = f"it waits until job {named}, a dead letter, is retried or purged"
+        ids_text = ", ".join(map(str, ids[:10])) + (" ..." if len(ids) > 10 else "")
+        if wait_reasons.is_behind_dead_letter(services.raft.state, view.id):
+            text = f"it waits until job {ids_text}, a dead letter, is retried or purged"
             yield Obstacle("dependencies", text, "yours")
             return
-        yield Obstacle("dependencies", f"it waits for the end of jobs {named}".rstrip(), "passes")
+        yield Obstacle(
+            "dependencies", f"it waits for the end of jobs {ids_text}".rstrip(), "passes"
+        )
     elif view.state == lifecycle.SCHEDULED:
         yield Obstacle("scheduled", f"it is due at {until}", "passes", time_field(view.run_at_ms))
     elif view.is_away:
         for text, due_ms in waits_of(services, view):
             yield Obstacle("waiting", text, "passes", time_field(due_ms))
     elif is_suspended_for_capacity(view):
-        text = f"its first step has not started: {NO_ROOM}. It asks again at {until}"
+        text = f"its first step has not started: {NO_ROOM_MESSAGE}. It asks again at {until}"
         yield Obstacle("waiting", text, "passes", time_field(view.run_at_ms))
     elif view.state == lifecycle.RETRYING:
         message = visible_error(plain_text(services, view.error_message))
-        what = ": ".join(part for part in (view.error_type, message) if part)[:200]
-        text = f"attempt {view.attempt} failed ({what}); the next one is due at {until}"
+        error_text = ": ".join(part for part in (view.error_type, message) if part)[:200]
+        text = f"attempt {view.attempt} failed ({error_text}); the next one is due at {until}"
         yield Obstacle("retrying", text, "passes", time_field(view.run_at_ms))
 
 
@@ -148,11 +161,13 @@ def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
     state, now_ms = services.raft.state, services.clock.now_ms()
     if view.state != lifecycle.READY:  # The view of a ready job already has these facts.
         views.add_gate_facts(state, [view], also_waiting=True)
-    held = wait_reasons.held_by(state, view, now_ms) if view.state == lifecycle.READY else []
+    blocking_limits = (
+        wait_reasons.blocking_limits(state, view, now_ms) if view.state == lifecycle.READY else []
+    )
     for gate in blocking_gates(facts_of(view)):
         if gate in _OBSTACLE_OF_GATE:
             yield _OBSTACLE_OF_GATE[gate](services, view)
-        for demand in held:
+        for demand in blocking_limits:
             if gate == f"{demand.subject.kind}_limit":
                 yield _limit(services, gate, demand)
             elif gate == "breaker_open" and demand.subject.kind == "breaker":
@@ -162,9 +177,9 @@ def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
 def _paused(services: Services, kind: Literal["queue", "task"], queue: str, name: str) -> Obstacle:
     setting = views.control(services.raft.state, kind, name)
     if not setting.paused_ms and kind == "task":
-        setting = views.control(services.raft.state, kind, own_task((queue, name)))
+        setting = views.control(services.raft.state, kind, tenant_task_name((queue, name)))
     if not setting.paused_ms:
-        setting = views.control(services.raft.state, kind, EVERY)
+        setting = views.control(services.raft.state, kind, ALL_QUEUES)
         note = f": {setting.note}" if setting.note else ""
         text = f"everything is paused since {time_text(setting.paused_ms)}{note}"
         return Obstacle(f"{kind}_paused", text, "operator")
@@ -178,21 +193,21 @@ def _paused(services: Services, kind: Literal["queue", "task"], queue: str, name
 
 def _limit(services: Services, gate: str, demand: Demand) -> Obstacle:
     limit, subject, running, cost = demand
-    whose = _subject_label(subject)
+    subject_label = _subject_label(subject)
     if limit.paused_ms:
         note = f": {limit.note}" if limit.note else ""
-        text = f"{whose} is paused since {time_text(limit.paused_ms)}{note}"
+        text = f"{subject_label} is paused since {time_text(limit.paused_ms)}{note}"
         return Obstacle(gate, text, "operator")
     opens_ms = wait_reasons.opens_ms(services.raft.state, demand)
     if not opens_ms:
         text = (
-            f"{whose} has a concurrency limit of {limit.concurrency}, and is running "
+            f"{subject_label} has a concurrency limit of {limit.concurrency}, and is running "
             f"{running} job{'s' * (running != 1)}"
         )
         return Obstacle(gate, text, "passes")
     costs = f", and this job counts as {cost}" if cost != 1 else ""
     text = (
-        f"{whose} has a rate limit of {rate_text(limit.rate)}{costs}: the next start is at "
+        f"{subject_label} has a rate limit of {rate_text(limit.rate)}{costs}: the next start is at "
         f"{time_text(opens_ms)}"
     )
     return Obstacle(gate, text, "passes", time_field(opens_ms))
@@ -200,16 +215,17 @@ def _limit(services: Services, gate: str, demand: Demand) -> Obstacle:
 
 def _open_breaker(services: Services, demand: Demand) -> Obstacle:
     """Describes an open circuit breaker, with its running probe job or the time of the next."""
-    found = views.breaker(services.raft.state, demand.subject)
-    assert found is not None
-    whose = " ".join(filter(None, (task_name_for_caller(found.name), found.value)))
-    note = f" ({found.note})" if found.note else ""
+    breaker = views.breaker(services.raft.state, demand.subject)
+    assert breaker is not None
+    subject_label = " ".join(filter(None, (task_name_for_caller(breaker.name), breaker.value)))
+    note = f" ({breaker.note})" if breaker.note else ""
     text = (
-        f"the circuit breaker of {whose} has been open since {time_text(found.opened_ms)}{note}; "
+        f"the circuit breaker of {subject_label} has been open since "
+        f"{time_text(breaker.opened_ms)}{note}; "
     )
-    if found.probe_id:
+    if breaker.probe_id:
         return Obstacle(
-            "breaker_open", f"{text}job {found.probe_id} is running as a probe", "passes"
+            "breaker_open", f"{text}job {breaker.probe_id} is running as a probe", "passes"
         )
     opens_ms = wait_reasons.opens_ms(services.raft.state, demand)
     text += f"the next probe job starts at {time_text(opens_ms)}"
@@ -218,47 +234,52 @@ def _open_breaker(services: Services, demand: Demand) -> Obstacle:
 
 def _no_worker(services: Services, view: JobView) -> Obstacle:
     """Explains that no worker can take the job, and names the worker that comes closest."""
-    if (unmet := _unmet(services, view)) is not None:
+    if (unmet := _requirement_obstacle(services, view)) is not None:
         return unmet
-    queue, name, asking = view.spec.queue, view.spec.name, PRINCIPAL.get()
-    draining = other_queue = other_task = None
+    queue, name, principal = view.spec.queue, view.spec.name, PRINCIPAL.get()
+    draining = worker_with_task = worker_with_queue = None
     names = set[str]()
     for worker in table.first_workers(services.raft.state, WORKERS_SCANNED_MAX):
         spec = worker.spec
-        if asking.queues and not all(map(asking.sees, spec.queues)):
+        if principal.queues and not all(map(principal.sees, spec.queues)):
             continue  # The caller may not see this worker.
         takes_queue = queue in spec.queues or "*" in spec.queues
         names.update(spec.tasks)
         if takes_queue and name in spec.tasks:
             draining = worker
         elif name in spec.tasks:
-            other_queue = worker
+            worker_with_task = worker
         elif takes_queue:
-            other_task = worker
-    text = f"no worker serves queue {without_tenant(queue)} and runs {name}{ENGINES.get(name, '')}"
+            worker_with_queue = worker
+    text = (
+        f"no worker serves queue {without_tenant(queue)} and runs {name}"
+        f"{ENGINE_HINTS.get(name, '')}"
+    )
     if draining is not None:
         text += f"; {_worker_label(draining)} could run it, but is draining"
-    elif other_queue is not None:
-        served = ", ".join(map(without_tenant, other_queue.spec.queues[:5]))
-        text += f"; {_worker_label(other_queue)} runs {name}, but serves only {served}"
+    elif worker_with_task is not None:
+        served = ", ".join(map(without_tenant, worker_with_task.spec.queues[:5]))
+        text += f"; {_worker_label(worker_with_task)} runs {name}, but serves only {served}"
     else:
-        is_newer = other_task is not None and view.created_ms < other_task.registered_ms
-        if is_newer and name not in ENGINES:
+        is_newer = (
+            worker_with_queue is not None and view.created_ms < worker_with_queue.registered_ms
+        )
+        if is_newer and name not in ENGINE_HINTS:
             text += (
                 f"; if its task was renamed, declare it with @app.task(name={name!r}) to run "
                 "these jobs"
             )
         if closest := _closest_name(name, names):
             return Obstacle("no_worker", f"{text}; did you mean {closest}?", "yours")
-        if other_task is not None:
+        if worker_with_queue is not None:
             text += (
-                f"; {_worker_label(other_task)} serves queue {without_tenant(queue)}, but has "
-                f"no task {name}"
+                f"; {_worker_label(worker_with_queue)} serves queue {without_tenant(queue)}, but "
+                f"has no task {name}"
             )
     return Obstacle("no_worker", text, "operator")
 
 
-def _unmet(services: Services, view: JobView) -> Obstacle | None:
+def _requirement_obstacle(services: Services, view: JobView) -> Obstacle | None:
     """Describes the job's requirement that no worker meets. Returns None if there is none."""
     release, text = release_of(view.wants), view.unmet
     if release and not text:
@@ -289,9 +310,9 @@ def _closest_name(name: str, names: set[str]) -> str:
     return next(iter(get_close_matches(name, near, 1, 0.75)), "")
 
 
-def _full(view: JobView) -> str:
+def _resources_busy_text(view: JobView) -> str:
     assert view.wants is not None
-    needs = ", ".join(f"{amount / PARTS:g} {name}" for name, amount in view.wants.resources)
+    needs = ", ".join(f"{amount / AMOUNT_SCALE:g} {name}" for name, amount in view.wants.resources)
     return (
         f"it needs {needs}, and running jobs are using those resources on every worker that "
         "could take it"
@@ -304,11 +325,11 @@ _OBSTACLE_OF_GATE: dict[str, Callable[[Services, JobView], Obstacle]] = {
         services, "task", view.spec.queue, view.spec.name
     ),
     "no_worker": _no_worker,
-    "resources": lambda services, view: Obstacle("resources", _full(view), "passes"),
+    "resources": lambda services, view: Obstacle("resources", _resources_busy_text(view), "passes"),
 }
 
 
-def _in_line(services: Services, view: JobView, position: int) -> Iterator[Obstacle]:
+def _queueing_obstacles(services: Services, view: JobView, position: int) -> Iterator[Obstacle]:
     if position:
         are, have = ("are", "have") if position > 1 else ("is", "has")
         text = (
@@ -316,15 +337,17 @@ def _in_line(services: Services, view: JobView, position: int) -> Iterator[Obsta
             f"more urgent or {have} been due for longer"
         )
         yield Obstacle("position", text, "passes")
-    if services.proposer.overload.stage and view.spec.priority >= HELD_FROM:
-        text = f"the cluster is overloaded, so jobs of priority {HELD_FROM} to 10 wait"
+    if services.proposer.overload.stage and view.spec.priority >= HELD_PRIORITY_MIN:
+        text = f"the cluster is overloaded, so jobs of priority {HELD_PRIORITY_MIN} to 10 wait"
         is_forced = services.proposer.overload.forced is not None
         yield Obstacle("overload", text, "operator" if is_forced else "passes")
-    taking, free = services.registry.capacity.serving(view.spec.queue, view.spec.name)
-    if taking and not free:
+    worker_count, free_slots = services.registry.capacity.worker_counts(
+        view.spec.queue, view.spec.name
+    )
+    if worker_count and not free_slots:
         who = (
-            f"the {taking} workers that can run it have"
-            if taking > 1
+            f"the {worker_count} workers that can run it have"
+            if worker_count > 1
             else "the only worker that can run it has"
         )
         yield Obstacle("no_slot", f"{who} no free slot", "passes")
@@ -345,13 +368,13 @@ def _explain_start(services: Services, view: JobView) -> str:
         f"{worker_text(view.worker_id)}{name}, which takes queue {without_tenant(view.spec.queue)}"
     )
     if view.wants is not None:
-        where += _has(view.wants)
+        where += _requirements_text(view.wants)
     waited_s = max(view.started_ms - view.run_at_ms, 0) / 1000
     text = f"attempt {view.attempt} started at {time_text(view.started_ms)} on {where}"
     text += f", {waited_s:g} s after it was due"
     delayed_s = (view.run_at_ms - view.created_ms) / 1000
-    if waited_s >= LATE_S:
-        text += f"; {_late(services, view, worker)}"
+    if waited_s >= LATE_START_S:
+        text += f"; {_explain_late_start(services, view, worker)}"
     if awaited := services.live.awaited.get(view.id):
         things = [
             f"job {e}" if isinstance(e, int) else f"lock {without_tenant(e)}" for e in awaited
@@ -369,38 +392,40 @@ def _explain_start(services: Services, view: JobView) -> str:
     return text
 
 
-def _has(wants: Wants) -> str:
+def _requirements_text(wants: Wants) -> str:
     """Describes the resources and labels that the job required of its worker."""
     needs = [f"{amount_text(amount)} {name}" for name, amount in wants.resources]
     needs += [f"{name}={value}" for name, value in wants.requires]
     return f" and has {', '.join(needs)}" if needs else ""
 
 
-def _late(services: Services, view: JobView, worker: table.WorkerView | None) -> str:
+def _explain_late_start(services: Services, view: JobView, worker: table.WorkerView | None) -> str:
     """Explains a late start: pauses and open breakers during the wait, latest first, or a worker
     that joined late. If there were none, the job waited behind other jobs."""
     state, queue, task = services.raft.state, view.spec.queue, view.spec.name
     keys = [
         Subject("key", *each) for key in view.keys for each in ((key.name, key.value), (key.name,))
     ]
-    named = [Subject("queue", queue), Subject("queue", EVERY), Subject("task", task)]
-    named += [Subject("task", own_task((queue, task))), *keys]
-    named += [breaker_of(subject) for subject in named[2:]]
+    subjects = [Subject("queue", queue), Subject("queue", ALL_QUEUES), Subject("task", task)]
+    subjects += [Subject("task", tenant_task_name((queue, task))), *keys]
+    subjects += [breaker_of(subject) for subject in subjects[2:]]
     causes = []
-    for subject, _, until_ms, note in services.closures.between(
-        named, view.run_at_ms, view.started_ms
+    for subject, _, until_ms, note in services.pause_intervals.between(
+        subjects, view.run_at_ms, view.started_ms
     ):
-        what = "everything" if subject == named[1] else _subject_label(subject)
-        was = "blocked by its circuit breaker" if subject.kind == "breaker" else "paused"
-        causes.append(f"{what} was {was} until {time_text(until_ms)}{f': {note}' if note else ''}")
+        what = "everything" if subject == subjects[1] else _subject_label(subject)
+        blocked_how = "blocked by its circuit breaker" if subject.kind == "breaker" else "paused"
+        causes.append(
+            f"{what} was {blocked_how} until {time_text(until_ms)}{f': {note}' if note else ''}"
+        )
     if worker is not None and worker.registered_ms > view.run_at_ms:
         causes.append(f"{_worker_label(worker)} joined only at {time_text(worker.registered_ms)}")
     if causes:
         return ", ".join(causes)
     limits = [*filter(None, map(_limit_text, wait_reasons.limits_of(state, view)))]
-    room = f", or for room under a limit: {', '.join(limits)}" if limits else ""
+    limits_text = f", or for room under a limit: {', '.join(limits)}" if limits else ""
     what = "resources" if view.wants is not None and view.wants.resources else "a free slot"
-    return f"it waited for {what} behind other jobs{room}"
+    return f"it waited for {what} behind other jobs{limits_text}"
 
 
 def _subject_label(subject: Subject) -> str:

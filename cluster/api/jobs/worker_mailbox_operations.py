@@ -19,7 +19,7 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from quorate.wire.durable import Move
 from quorate.wire.mailboxes import NAME_PATTERN, NAME_RULE, VALUE_BYTES_MAX
 from quorate.wire.parsing.flags_encoded_as_whitespace import NULL
@@ -32,15 +32,15 @@ MAILBOX_KINDS = frozenset(("receive", "reply", "reject", "give_back", "publish",
 def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> JournalOperation:
     """Validates one mailbox operation and builds its record for the log. Raises ProblemError."""
     require_level(services.raft.feature_level, LEVEL_12, "mailboxes need")
-    who = job_id, move.attempt, move.number
+    move_identity = job_id, move.attempt, move.number
     if move.kind == "close_mailbox":
-        return CloseMailbox(*who)
+        return CloseMailbox(*move_identity)
     if move.kind == "give_back":
-        return GiveBack(*who, move.wait, move.known)
+        return GiveBack(*move_identity, move.wait, move.known)
     if move.kind == "receive":
-        topics = tuple(MAILBOX + name for name in _names(move))
+        topics = tuple(TOPIC_PREFIX + name for name in _validated_names(move))
         due_ms = now_ms + to_ms(move.seconds) if to_ms(move.seconds) else 0
-        return Await(*who, Wait(move.wait, bytes(move.name), due_ms, topics, move.began))
+        return Await(*move_identity, Wait(move.wait, bytes(move.name), due_ms, topics, move.began))
     value = NULL if move.value is UNSET else bytes(move.value)
     if len(value) > VALUE_BYTES_MAX:
         text = (
@@ -51,11 +51,11 @@ def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> Jo
     if is_too_deep(value):
         raise ProblemError("validation", "The value is nested too deeply.")
     if move.kind == "publish":
-        return Publish(*who, _names(move)[0], quoted(value))
-    return Reply(*who, move.wait, quoted(value), move.kind == "reject")
+        return Publish(*move_identity, _validated_names(move)[0], quoted(value))
+    return Reply(*move_identity, move.wait, quoted(value), move.kind == "reject")
 
 
-def _names(move: Move) -> list[str]:
+def _validated_names(move: Move) -> list[str]:
     if not move.events or not all(re.fullmatch(NAME_PATTERN, name) for name in move.events):
         raise ProblemError("validation", f"each event name in `events` must have {NAME_RULE}.")
     return move.events

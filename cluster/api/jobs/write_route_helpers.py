@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple, cast
 from aiohttp import web
 from msgspec import Meta
 
-from cluster.actors.proposals.audit_context import one_entry
+from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.time_slicing import Slices
@@ -21,7 +21,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.idempotency import idempotency_key
-from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, key_and_note_commands
 from cluster.api.jobs.job_dependencies import submit_linked
 from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
@@ -36,7 +36,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_10
-from cluster.machine.jobs.keys.outbox_deduplication import COUNTED, counted_key
+from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, numbered_key
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.jobs.storage.operations import ROW_COST, cancel_cost
@@ -81,17 +81,17 @@ class AtomicBatchKey(RequestKey):
     @property
     def is_counted(self) -> bool:
         """Returns whether this key has an outbox relay's sequence number, and so never expires."""
-        return self.key.startswith(COUNTED)
+        return self.key.startswith(NUMBERED_PREFIX)
 
 
 NO_KEY = RequestKey()
-NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
+CAPACITY_ERRORS = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 PART_JOBS = 1_000
 # The work that a bulk request may cause per second under full load, in the unit of `cancel_cost`.
 # This is 2 % of what two slow cores can do.
 COST_PER_S = 1_000
 BULK_TIMEOUT_S = 60.0  # the timeout of clients and forwarding nodes for a bulk request
-_NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
+_NUMBERED_KEY = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
 
 def request_key(request: web.Request, raw: bytes, services: Services) -> RequestKey:
@@ -106,16 +106,16 @@ def request_key(request: web.Request, raw: bytes, services: Services) -> Request
     return RequestKey(request_key_of(key), fingerprint, ttl_ms)
 
 
-def fingerprint_of(place: str, raw: bytes) -> int:
-    """Returns a checksum of the body and of `place`, the request's method and path."""
-    return zlib.crc32(raw, zlib.crc32(f"{place} ".encode()))
+def fingerprint_of(method_and_path: str, raw: bytes) -> int:
+    """Returns a checksum of the body and of `method_and_path`, the request's method and path."""
+    return zlib.crc32(raw, zlib.crc32(f"{method_and_path} ".encode()))
 
 
 def _parse_numbered_key(key: str, number: str, ttl_ms: int, services: Services) -> AtomicBatchKey:
     """Parses an idempotency key that ends in an outbox relay's sequence number. Such a key has no
     fingerprint of the request, because a repeat may be encoded differently.
     """
-    found = _NUMBERED.fullmatch(key)
+    found = _NUMBERED_KEY.fullmatch(key)
     if found is None or found[2] != number:
         raise ProblemError(
             "validation",
@@ -123,9 +123,12 @@ def _parse_numbered_key(key: str, number: str, ttl_ms: int, services: Services) 
             "after letters and digits",
         )
     ordinary = AtomicBatchKey(request_key_of(key), 0, ttl_ms)
-    if services.raft.feature_level < LEVEL_10 or answered_before(services, ordinary) is not None:
+    if (
+        services.raft.feature_level < LEVEL_10
+        or earlier_local_result(services, ordinary) is not None
+    ):
         return ordinary  # The batch may predate the raise of the feature level.
-    return AtomicBatchKey(counted_key(with_tenant(found[1]), int(number)))
+    return AtomicBatchKey(numbered_key(with_tenant(found[1]), int(number)))
 
 
 def _ttl_ms(request: web.Request, services: Services) -> int:
@@ -134,12 +137,12 @@ def _ttl_ms(request: web.Request, services: Services) -> int:
     if text is None:
         return round(maximum_s * 1000)
     try:
-        wanted_s = float(text)
+        requested_s = float(text)
     except ValueError:
-        wanted_s = 0.0
-    if not 0 < wanted_s < float("inf"):
+        requested_s = 0.0
+    if not 0 < requested_s < float("inf"):
         raise ProblemError("validation", "X-Quorate-Key-TTL takes a positive number of seconds")
-    return round(min(wanted_s, maximum_s) * 1000)
+    return round(min(requested_s, maximum_s) * 1000)
 
 
 async def propose(services: Services, command: Command) -> Any:
@@ -157,8 +160,8 @@ async def propose_in_parts(
     """Proposes a command for PART_JOBS jobs at a time, and returns one result code per job.
     Thousands of jobs in one entry would block the event loop of every node."""
     codes: list[int] = []
-    asked = len(job_ids) if len(job_ids) > PART_JOBS else 0
-    with one_entry(asked, services.raft.feature_level) as record_audit:
+    multipart_count = len(job_ids) if len(job_ids) > PART_JOBS else 0
+    with single_audit_entry(multipart_count, services.raft.feature_level) as record_audit:
         for start in range(0, len(job_ids), PART_JOBS):
             part = command(job_ids[start : start + PART_JOBS])
             cost = cancel_cost(services.raft.state, part.job_ids) if type(part) is CancelJobs else 0
@@ -171,7 +174,7 @@ async def propose_in_parts(
                 raise OutcomeUnknown from None  # Earlier parts were already applied.
             record_audit(result.codes)
             codes += result.codes
-            if asked:
+            if multipart_count:
                 cost = cost or ROW_COST * len(result.codes)
                 await throttle_bulk(services, cost / COST_PER_S, began_ms)
     return codes
@@ -181,8 +184,8 @@ async def throttle_bulk(services: Services, seconds: float, began_ms: int) -> No
     """Throttles a bulk request while the proposer is busy. Sleeps until `seconds`, scaled by the
     event loop's load, have passed since `began_ms`."""
     if services.proposer.is_busy:
-        past_s = (services.clock.monotonic_ms() - began_ms) / 1000
-        await asyncio.sleep(seconds * services.vitals.loop.load() - past_s)
+        elapsed_s = (services.clock.monotonic_ms() - began_ms) / 1000
+        await asyncio.sleep(seconds * services.vitals.loop.load() - elapsed_s)
 
 
 async def submit(
@@ -194,7 +197,7 @@ async def submit(
 ) -> Submitted:
     """Runs admission control and creates the jobs of all groups. `keys` has each job's keys and
     notes. `steps` has the initial steps of a single cloned function. Raises ProblemError."""
-    admit(services, wanted_by(groups))
+    admit(services, count_by_queue(groups))
     return await submit_admitted(services, groups, key, keys, steps)
 
 
@@ -206,19 +209,19 @@ async def submit_admitted(
     steps: AdvanceFunctions | None = None,
 ) -> Submitted:
     """Creates already admitted jobs in one command. Small submissions may share a command."""
-    wanted = wanted_by(groups)
+    jobs_by_queue = count_by_queue(groups)
     if len(groups) > PART_JOBS:
         await asyncio.sleep(0)  # Admission has just scanned the groups too, so yield.
-    quotas = quotas_of(services, sum(wanted.values()), wanted)
+    quotas = quotas_of(services, sum(jobs_by_queue.values()), jobs_by_queue)
     if not quotas and not PRINCIPAL.get().queues:
         return await _create(services, groups, key, keys, steps)
     try:
         async with services.quota_reservations.reserved(quotas):
             return await _create(services, [*map(scope_unique_keys, groups)], key, keys, steps)
     except ProblemError as problem:
-        if (answered := await earlier_result_if_full(services, key, problem)) is None:
+        if (earlier := await earlier_result_if_full(services, key, problem)) is None:
             raise
-        return answered
+        return earlier
 
 
 async def _create(
@@ -241,7 +244,7 @@ async def _create(
     kinds = set(map(type, groups))
     is_linked = LinkedGroup in kinds or DatedGroup in kinds
     if is_linked or services.raft.feature_level < COMMAND_LEVELS[SubmitMixed]:
-        groups = _by_priority(groups)
+        groups = _split_by_priority(groups)
     if is_linked:
         result = await submit_linked(services, groups, key, attachments)
     elif not (key.key or attachments) and len(groups) == 1 and is_mergeable(groups[0]):
@@ -260,7 +263,7 @@ def command_of(groups: list[JobGroup], key: tuple[str, int, int]) -> SubmitJobs 
     return SubmitJobs(groups, *key)
 
 
-def _by_priority(groups: list[JobGroup]) -> list[JobGroup]:
+def _split_by_priority(groups: list[JobGroup]) -> list[JobGroup]:
     """Splits each `MixedGroup` into groups with a single priority."""
     return [
         part
@@ -278,7 +281,7 @@ async def earlier_result(services: Services, key: RequestKey) -> Submitted | Non
     if not key.key:
         return None
     if isinstance(key, AtomicBatchKey):  # An empty submission would use up this key.
-        return answered_before(services, key)
+        return earlier_local_result(services, key)
     probe = SubmitJobs([], key.key, key.fingerprint, 0)
     result: Result = await services.proposer.propose(probe)
     if isinstance(result, Submitted) and result.replayed and result.count + len(result.ids or ()):
@@ -286,7 +289,7 @@ async def earlier_result(services: Services, key: RequestKey) -> Submitted | Non
     return None
 
 
-def answered_before(services: Services, key: AtomicBatchKey) -> Submitted | None:
+def earlier_local_result(services: Services, key: AtomicBatchKey) -> Submitted | None:
     """Returns the earlier result for this key from the local state, without a proposal. This is
     safe for clients that repeat the request until they get a response."""
     found = find_request(services.raft.state, SubmitJobs([], key.key, key.fingerprint))
@@ -299,7 +302,7 @@ async def earlier_result_if_full(
     services: Services, key: RequestKey, problem: ProblemError
 ) -> Submitted | None:
     """Returns the earlier result for this key if `problem` is about a lack of capacity."""
-    return await earlier_result(services, key) if problem.code in NO_ROOM else None
+    return await earlier_result(services, key) if problem.code in CAPACITY_ERRORS else None
 
 
 def ids_of(result: Submitted) -> Sequence[int]:

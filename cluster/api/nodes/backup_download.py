@@ -17,7 +17,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import read_barrier
 from cluster.api.http.sendfile_responses import send
 from cluster.backup import BackupError
-from cluster.backup.raft_log_download import NodeLog
+from cluster.backup.raft_log_download import LogExport
 from cluster.backup.take_backup import OpenBackup, take
 from cluster.backup.tar_format import size_of
 from cluster.consensus_settings import backup_name
@@ -50,7 +50,7 @@ class LogQuery(Query, forbid_unknown_fields=True, frozen=True):
     "/v1/cluster/backup",
     "Take a backup: a tar file of the whole state at one log index",
     need=ADMIN,
-    gives=MEDIA,
+    response_media_type=MEDIA,
     local=True,
     problems=("backup_failed", "no_quorum"),
 )
@@ -60,7 +60,7 @@ async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
         await read_barrier(services)
         await call.request.app[GUARD].check_again(call.request)
     try:
-        taken = await take(
+        open_backup = await take(
             services.backups,
             services.raft.state,
             services.clock.now_ms(),
@@ -68,18 +68,18 @@ async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
         )
     except BackupError as error:
         raise ProblemError("backup_failed", str(error)) from None
-    manifest = taken.manifest
-    lacking = {HISTORY_HEADER: "incomplete"} if manifest.history_lacks else {}
-    async with _close_in_thread(taken):
+    manifest = open_backup.manifest
+    history_headers = {HISTORY_HEADER: "incomplete"} if manifest.history_lacks else {}
+    async with _close_in_thread(open_backup):
         response = web.StreamResponse(
             headers={
                 "Content-Type": MEDIA,
                 "X-Quorate-Index": str(manifest.index),
                 "Content-Disposition": f'attachment; filename="quorate-{manifest.index}.tar"',
-                **lacking,
+                **history_headers,
             }
         )
-        return await send(call.request, response, taken.parts(), size_of(manifest))
+        return await send(call.request, response, open_backup.parts(), size_of(manifest))
 
 
 @routes.add(
@@ -87,7 +87,7 @@ async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
     "/v1/cluster/log",
     "Download the log that this node still has, with the snapshots that it starts from",
     need=ADMIN,
-    gives=MEDIA,
+    response_media_type=MEDIA,
     local=True,
     problems=("backup_failed",),
 )
@@ -98,16 +98,18 @@ async def node_log(call: Call[None, LogQuery]) -> web.StreamResponse:
     backups = folder / backup_name(services.raft.consensus) if folder is not None else None
     since_ms = since.timestamp() * 1000 if since is not None else None
     try:
-        log = await asyncio.to_thread(NodeLog, services.settings.data, since_ms, backups)
+        log = await asyncio.to_thread(LogExport, services.settings.data, since_ms, backups)
     except BackupError as error:
         raise ProblemError("backup_failed", str(error)) from None
     with closing(log):
         headers = {"Content-Type": MEDIA, LOG_FROM_HEADER: str(log.from_ms)}
         response = web.StreamResponse(headers=headers)
-        return await send(call.request, response, log.parts(), log.size, partial(_rest_s, services))
+        return await send(
+            call.request, response, log.parts(), log.size, partial(_throttle_s, services)
+        )
 
 
-def _rest_s(services: Services, sent: int) -> float:
+def _throttle_s(services: Services, sent: int) -> float:
     """Returns the pause after sending `sent` bytes. It grows with the load, so jobs keep their
     pace."""
     return sent / LOG_BYTES_PER_S * services.vitals.loop.load()

@@ -23,13 +23,13 @@ def _status(services: Services) -> ClockView:
         PeerClockView(
             id=peer_id,
             skew_seconds=skews_s[peer_id],
-            round_trip_ms=known.round_trip_ms,
-            age_seconds=(reading.elapsed_ms - known.taken_ms) / 1000,
-            refused=known.answer.refused,
-            version=known.answer.version,
-            releases=known.answer.releases,
+            round_trip_ms=peer_clock.round_trip_ms,
+            age_seconds=(reading.elapsed_ms - peer_clock.taken_ms) / 1000,
+            refused=peer_clock.answer.refused,
+            version=peer_clock.answer.version,
+            releases=peer_clock.answer.releases,
         )
-        for peer_id, known in sorted(clocks.peers.all().items())
+        for peer_id, peer_clock in sorted(clocks.peers.all().items())
     ]
     return ClockView(
         node_id=services.raft.node_id,
@@ -62,7 +62,7 @@ async def get_clock(call: Call[None, ClusterQuery]) -> ClockView:
     "POST",
     "/v1/cluster/clock/accept",
     "Accept the leader's wall clock although it jumped or differs from the other nodes' clocks",
-    need=Need(("operate",), noted="accept clock"),
+    need=Need(("operate",), audit_action="accept clock"),
 )
 async def accept_clock(call: Call[None, Query]) -> ClockView:
     """Jobs and schedules that became due through the jump start immediately. If the clock is not
@@ -85,16 +85,16 @@ async def correct_clock(call: Call[ClockCorrectionRequest, Query]) -> ClockCorre
     """Schedules continue from the point where the time went wrong, and runs that started early are
     not repeated. Delays and retries keep their remaining time. A refused wall clock is accepted."""
     await confirm_leadership(call.proof)
-    found = await call.services.corrector.correct(is_trial=call.body.dry_run)
+    correction = await call.services.corrector.correct(is_dry_run=call.body.dry_run)
     return ClockCorrectionView(
-        before=time_field(found.from_ms),
-        after=time_field(found.to_ms),
-        ahead_seconds=found.ahead_ms / 1000,
-        wrong_since=time_field(found.since_ms),
-        schedules=found.schedules,
-        jobs_waiting_again=found.jobs_waiting_again,
-        jobs_moved=found.jobs_moved,
-        corrected=found.is_done,
+        before=time_field(correction.from_ms),
+        after=time_field(correction.to_ms),
+        ahead_seconds=correction.ahead_ms / 1000,
+        wrong_since=time_field(correction.since_ms),
+        schedules=correction.schedules,
+        jobs_waiting_again=correction.jobs_waiting_again,
+        jobs_moved=correction.jobs_moved,
+        corrected=correction.is_done,
         dry_run=call.body.dry_run,
     )
 

@@ -30,7 +30,7 @@ class ClusterQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     consistency: Consistency = "stale"
 
 
-_SHOWN_APART = frozenset(ClusterAnswer.__struct_fields__) | {"leader_http", "is_leader_ready"}
+_TOP_LEVEL_FIELDS = frozenset(ClusterAnswer.__struct_fields__) | {"leader_http", "is_leader_ready"}
 
 
 @routes.add(
@@ -61,7 +61,7 @@ async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
         else "on",
         members=members_of(call.services),
         warnings=warnings_of(call.services),
-        consensus={name: value for name, value in status.items() if name not in _SHOWN_APART},
+        consensus={name: value for name, value in status.items() if name not in _TOP_LEVEL_FIELDS},
         generation=generation(call.services),
         regions=regions_view(call.services),
     )
@@ -71,9 +71,9 @@ async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
     "POST",
     "/v1/cluster/transfer",
     "Hand leadership to another member",
-    need=Need(("operate",), noted="hand over leadership", ends_leadership=True),
+    need=Need(("operate",), audit_action="hand over leadership", ends_leadership=True),
     body_optional=True,
-    hands_over=True,
+    transfers_leadership=True,
     problems=("transfer_failed",),
 )
 async def transfer(call: Call[TransferRequest, Query]) -> TransferAnswer:
@@ -90,7 +90,7 @@ def _feature_level(services: Services) -> FeatureLevelAnswer:
     return FeatureLevelAnswer(
         level=raft.feature_level,
         known=raft.support.highest,
-        willing=upgrades.survey().willing,
+        willing=upgrades.survey().highest_allowed,
         raises_in_seconds=upgrades.raises_in_s(),
     )
 
@@ -109,7 +109,7 @@ async def upgrade(call: Call[UpgradeRequest, Query]) -> UpgradeAnswer:
     request, raft = call.body, call.services.raft
     before = raft.feature_level
     try:
-        level = await call.services.upgrades.raise_now(request.to, is_trial=request.dry_run)
+        level = await call.services.upgrades.raise_now(request.to, is_dry_run=request.dry_run)
     except UpgradeRefused as error:
         raise ProblemError("upgrade_refused", str(error)) from None
     return UpgradeAnswer(before, level, request.dry_run)

@@ -30,7 +30,7 @@ async def stats_of(services: Services) -> bytes:
     queues, by_status, totals = (
         views.queue_counts(state), views.jobs_by_status(state), views.totals(state)
     )  # fmt: skip
-    shared = (
+    other_fields = (
         totals, views.slots(state), by_status["running"], views.dead_count(state),
         raft.leader_http, raft.applied_index,
     )  # fmt: skip
@@ -39,8 +39,8 @@ async def stats_of(services: Services) -> bytes:
     def write() -> bytes:
         found = queues()
         counts = {q.name: QueueCounts(q.scheduled, q.ready, q.retrying, q.running) for q in found}
-        length = sum(each.ready for each in counts.values())
-        return encode_json(StatsAnswer(length, workers, by_status, counts, *shared))
+        ready_count = sum(each.ready for each in counts.values())
+        return encode_json(StatsAnswer(ready_count, workers, by_status, counts, *other_fields))
 
     return await asyncio.to_thread(write) if views.queue_count(state) > QUEUES_MANY else write()
 
@@ -55,7 +55,7 @@ async def get_stats(call: Call[None, Query]) -> bytes:
     "/metrics",
     "Get this node's Prometheus metrics",
     need=READ,
-    gives="text/plain",
+    response_media_type="text/plain",
     local=True,
 )
 async def get_metrics(call: Call[None, Query]) -> web.Response:

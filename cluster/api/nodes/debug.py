@@ -76,11 +76,11 @@ def files_in(folder: Path) -> list[DebugFile]:
     found = []
     for path in folder.rglob("*"):
         try:
-            facts = path.stat()
+            stat = path.stat()
         except OSError:
             continue  # The file was removed in the meantime.
         if path.is_file():
-            found.append((int(facts.st_mtime * 1000), str(path.relative_to(folder)), facts.st_size))
+            found.append((int(stat.st_mtime * 1000), str(path.relative_to(folder)), stat.st_size))
     return [DebugFile(name, size, time_field(at_ms)) for at_ms, name, size in sorted(found)]
 
 

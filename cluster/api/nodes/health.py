@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.actors.maintenance.missing_leader_logging import reached
+from cluster.actors.maintenance.missing_leader_logging import describe_connected_voters
 from cluster.actors.services_for_api import Services
 from cluster.api.access.no_auth_warning import access_warnings
 from cluster.api.access.principals import PRINCIPAL, UNAUTHENTICATED
@@ -29,7 +29,7 @@ def warnings_of(services: Services) -> list[str]:
     return [
         *access_warnings(services),
         *secret_warnings(services),
-        *services.clocks.agreement.warnings(),
+        *services.clocks.divergence_check.warnings(),
         *services.clocks.warnings(),
         *services.vitals.warnings(),
         *services.proposer.overload.warnings(),
@@ -58,17 +58,19 @@ async def livez(call: Call[None, Query]) -> HealthAnswer:
     problems=("not_ready",),
 )
 async def readyz(call: Call[None, ReadyQuery]) -> HealthAnswer:
-    wrong = failing_checks(call.services)
-    if wrong:
-        raise ProblemError("not_ready", wrong)
+    failures = failing_checks(call.services)
+    if failures:
+        raise ProblemError("not_ready", failures)
     # Every node has the same steps, so a lack of room is no reason to send clients elsewhere.
-    public = call.services.step_capacity.warnings()
+    public_warnings = call.services.step_capacity.warnings()
     if call.query.verbose is None:
-        return HealthAnswer("ok", warnings=public or None)
+        return HealthAnswer("ok", warnings=public_warnings or None)
     checks = {name: not reason for name, reason in checks_of(call.services).items()}
     # Warnings name other nodes, addresses and folders.
     return HealthAnswer(
-        "ok", checks, public if PRINCIPAL.get() == UNAUTHENTICATED else warnings_of(call.services)
+        "ok",
+        checks,
+        public_warnings if PRINCIPAL.get() == UNAUTHENTICATED else warnings_of(call.services),
     )
 
 
@@ -101,7 +103,11 @@ def _leader_known(services: Services) -> str:
         return ""
     message = "no leader is known here"
     # Do not reveal the members' addresses to a caller without a key.
-    return message if PRINCIPAL.get() == UNAUTHENTICATED else f"{message}, {reached(services.raft)}"
+    return (
+        message
+        if PRINCIPAL.get() == UNAUTHENTICATED
+        else f"{message}, {describe_connected_voters(services.raft)}"
+    )
 
 
 def _epoch_open(services: Services) -> str:
@@ -123,9 +129,9 @@ def _caught_up(services: Services) -> str:
     raft = services.raft
     if raft.caught_up or raft.leader_id is None:  # `leader_known` reports a missing leader.
         return ""
-    how_far = f"{raft.applied_index} of {raft.commit_index} committed entries are applied"
+    progress = f"{raft.applied_index} of {raft.commit_index} committed entries are applied"
     # An interrupted snapshot transfer may linger forever, so it alone does not fail the check.
-    return how_far + ", a snapshot is arriving" * raft.health.snapshot_is_arriving
+    return progress + ", a snapshot is arriving" * raft.health.snapshot_is_arriving
 
 
 def _first_key_known(services: Services) -> str:

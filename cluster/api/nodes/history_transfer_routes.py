@@ -14,7 +14,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH
 from cluster.history.transfer.fsynced_history_range import durable_range
-from cluster.history.transfer.gaps import LogPlace
+from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.send_and_receive_thread import BusyError, RangeMissingError
 from quorate.wire.base import Time
 
@@ -80,18 +80,18 @@ async def get_history(call: Call[None, Query]) -> HistoryAnswer:
 
 async def _status(services: Services) -> HistoryAnswer:
     history, fetcher = services.history, services.fetcher
-    held = await durable_range(history, services.raft.applied_index)
+    stored_range = await durable_range(history, services.raft.applied_index)
     counts = history.exchange.counts
     return HistoryAnswer(
         node_id=services.raft.node_id,
         cluster_id=fetcher.cluster_id,
-        complete=history.is_complete and not held.gaps,
+        complete=history.is_complete and not stored_range.gaps,
         activity=fetcher.activity,
-        complete_to=held.complete_to,
-        kept_from=time_field(held.pruned_ms),
+        complete_to=stored_range.complete_to,
+        kept_from=time_field(stored_range.pruned_ms),
         lacks=[
             LackAnswer(gap.first_index, gap.last_index, time_field(gap.until_ms))
-            for gap in held.gaps
+            for gap in stored_range.gaps
         ],
         source=fetcher.source_id or None,
         rows_fetched=counts["rows_fetched"],
@@ -113,10 +113,10 @@ async def _status(services: Services) -> HistoryAnswer:
 )
 async def get_piece(call: Call[None, PieceQuery]) -> web.Response:
     query, services = call.query, call.services
-    start = LogPlace(query.index, query.after_id)
+    start = LogCursor(query.index, query.after_id)
     try:
-        sealed = await services.history.exchange.offer(
-            services.fetcher.seal(), start, query.last_index, query.since_ms
+        sealed = await services.history.exchange.next_message(
+            services.fetcher.transfer_codec(), start, query.last_index, query.since_ms
         )
     except RangeMissingError as error:
         raise ProblemError("history_lacking", str(error)) from None

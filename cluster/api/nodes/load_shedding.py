@@ -35,7 +35,7 @@ async def get_overload(call: Call[None, ClusterQuery]) -> OverloadView:
     "POST",
     "/v1/cluster/overload",
     "Force a load-shedding stage, or let the leader choose it again",
-    need=Need(("operate",), noted="decide on overload"),
+    need=Need(("operate",), audit_action="decide on overload"),
 )
 async def set_overload(call: Call[OverloadRequest, Query]) -> OverloadView:
     await confirm_leadership(call.proof)  # A deposed leader must not accept this.

@@ -22,26 +22,26 @@ class MemberChanges:
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
         self._listeners: set[Callable[[], None]] = set()
-        self._known: list[tuple[str, str | None]] = []
+        self._addresses: list[tuple[str, str | None]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
-    def listen(self, listener: Callable[[], None]) -> None:
+    def add_listener(self, listener: Callable[[], None]) -> None:
         """Registers `listener`, which is called after every change until `forget`."""
         self._listeners.add(listener)
         if self._timer is None and not self._is_closed:
-            self._known = self._raft.addresses()
+            self._addresses = self._raft.addresses()
             self._schedule_poll()
 
     def forget(self, listener: Callable[[], None]) -> None:
         self._listeners.discard(listener)
 
-    async def next(self, timeout_s: float) -> None:
+    async def wait_for_change(self, timeout_s: float) -> None:
         """Returns after the next change, when the time is up, or when the node stops."""
         if self._is_closed:
             return
         changed = asyncio.Event()
-        self.listen(changed.set)
+        self.add_listener(changed.set)
         try:
             async with asyncio.timeout(timeout_s):
                 await changed.wait()
@@ -66,8 +66,8 @@ class MemberChanges:
             return
         self._schedule_poll()
         addresses = self._raft.addresses()
-        if addresses != self._known:
-            self._known = addresses
+        if addresses != self._addresses:
+            self._addresses = addresses
             self._notify()
 
     def _notify(self) -> None:

@@ -37,8 +37,8 @@ from quorate.wire.cluster import (
 
 routes = Routes("cluster")
 
-CHANGE_MS = 5_000
-# This wait plus CHANGE_MS must stay below the clients' request timeout.
+CHANGE_TIMEOUT_MS = 5_000
+# This wait plus CHANGE_TIMEOUT_MS must stay below the clients' request timeout.
 HISTORY_WAIT_S = 2.0
 HISTORY_POLL_S = 0.1
 
@@ -95,19 +95,21 @@ def members_of(services: Services) -> list[MemberView]:
     raft, clocks = services.raft, services.clocks
     skews_s = clocks.skews_s()
     supports = {member.id: member.support for member in raft.levels()}
-    full = {peer.id: peer.disk_full for peer in raft.consensus.peers()} if raft.is_leader else {}
-    full[raft.node_id] = raft.health.disk_is_full
+    disk_full_by_member = (
+        {peer.id: peer.disk_full for peer in raft.consensus.peers()} if raft.is_leader else {}
+    )
+    disk_full_by_member[raft.node_id] = raft.health.disk_is_full
     regions = _regions(services)
     lags_s = services.region_watch.lags_s() if services.region_watch is not None else {}
 
     def reported(member_id: str) -> dict[str, Any]:
-        facts: dict[str, Any] = {"disk_full": full.get(member_id)}
-        known = clocks.peers.get(member_id)
+        facts: dict[str, Any] = {"disk_full": disk_full_by_member.get(member_id)}
+        peer_clock = clocks.peers.get(member_id)
         if member_id == raft.node_id:
             facts |= {"version": clocks.version, "releases": clocks.releases}
             facts["clock_skew_seconds"] = 0.0
-        elif known is not None:
-            facts |= {"version": known.answer.version, "releases": known.answer.releases}
+        elif peer_clock is not None:
+            facts |= {"version": peer_clock.answer.version, "releases": peer_clock.answer.releases}
             facts["clock_skew_seconds"] = skews_s[member_id]
         if (support := supports.get(member_id)) is not None:
             facts["feature_levels"] = (support.lowest, support.highest)
@@ -148,7 +150,7 @@ async def list_members(call: Call[None, MembersQuery]) -> MembersAnswer:
     query = call.query
     if query.wait and query.epoch == call.services.raft.members_epoch:
         async with while_connected(call.request):
-            await call.request.app[MEMBER_CHANGES].next(query.wait)
+            await call.request.app[MEMBER_CHANGES].wait_for_change(query.wait)
     return _answer(call.services)
 
 
@@ -156,7 +158,7 @@ async def list_members(call: Call[None, MembersQuery]) -> MembersAnswer:
     "POST",
     "/v1/cluster/members",
     "Add a member; it becomes a voter once it has caught up",
-    need=Need(("admin",), noted="add member"),
+    need=Need(("admin",), audit_action="add member"),
     answer=MembersAnswer,
     status=201,
     problems=("already_member", "change_pending", "membership_refused"),
@@ -172,14 +174,14 @@ async def add_member(call: Call[MemberRequest, Query]) -> web.StreamResponse:
             "Add another node, or cancel the split first.",
         )
     try:
-        await services.raft.add_member(request.id, CHANGE_MS, is_learner=request.learner)
+        await services.raft.add_member(request.id, CHANGE_TIMEOUT_MS, is_learner=request.learner)
     except ConsensusStartError as error:
         raise ProblemError("validation", str(error), pointer="/id") from None
     except MembershipError as error:
         raise _refusal(services, error) from None
     call.proof.mark_proven()  # the change is in the log
-    where = f"/v1/cluster/members/{quote(request.id, safe=':')}"
-    return respond(_answer(services), 201, {"Location": where})
+    location = f"/v1/cluster/members/{quote(request.id, safe=':')}"
+    return respond(_answer(services), 201, {"Location": location})
 
 
 class RemoveQuery(Query, forbid_unknown_fields=True, frozen=True):
@@ -192,8 +194,8 @@ class RemoveQuery(Query, forbid_unknown_fields=True, frozen=True):
     "DELETE",
     "/v1/cluster/members/{member_id}",
     "Remove a member permanently; a leader transfers leadership first",
-    need=Need(("admin",), noted="remove member"),
-    hands_over=True,
+    need=Need(("admin",), audit_action="remove member"),
+    transfers_leadership=True,
     problems=("change_pending", "membership_refused", "history_at_risk", "transfer_failed"),
 )
 async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
@@ -201,7 +203,7 @@ async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
     empty folder."""
     services, member_id = call.services, call.path("member_id")
     loop = asyncio.get_running_loop()
-    give_up_s = loop.time() + HISTORY_WAIT_S
+    deadline_s = loop.time() + HISTORY_WAIT_S
     while True:
         async with services.holders.lock:
             risk = None if call.query.force else await services.holders.risk_without(member_id)
@@ -209,7 +211,7 @@ async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
                 answer = await _remove(services, member_id)
                 call.proof.mark_proven()  # the change is in the log
                 return answer
-        if loop.time() >= give_up_s:
+        if loop.time() >= deadline_s:
             raise _history_at_risk_error(member_id, risk)
         await asyncio.sleep(HISTORY_POLL_S)
 
@@ -237,14 +239,14 @@ def _history_at_risk_error(member_id: str, risk: HistoryAtRisk) -> ProblemError:
 
 async def _remove(services: Services, member_id: str) -> MembersAnswer:
     try:
-        await services.raft.remove_member(member_id, CHANGE_MS)
+        await services.raft.remove_member(member_id, CHANGE_TIMEOUT_MS)
     except MembershipError as error:
         if error.code != "is_leader":
             raise _refusal(services, error) from None
         try:
             await services.raft.transfer(None)
-        except TransferError as failed:
-            raise ProblemError("transfer_failed", str(failed)) from None
+        except TransferError as transfer_error:
+            raise ProblemError("transfer_failed", str(transfer_error)) from None
         # This node stops once it is removed, so it must not forward the request and relay the
         # response.
         raise ProblemError(

@@ -25,18 +25,20 @@ from cluster.api.job_rendering import time_field, time_text
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, uncounted_ms
 from cluster.machine.access import views
-from cluster.machine.jobs.created_by_tag import MARK_START
+from cluster.machine.jobs.created_by_tag import HIDDEN_TAG_START
 from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, micros
 from cluster.vitals.throttle_background_threads import ThreadThrottle
 from quorate.wire.outcome_and_cost_report import By, Order, ReportAnswer, ReportRow, Span
 
 routes = Routes("stats")
 
-STEPS = {"day": (HOUR_MS, 24), "week": (DAY_MS, 7), "month": (DAY_MS, 30)}
+SPAN_BUCKETS = {"day": (HOUR_MS, 24), "week": (DAY_MS, 7), "month": (DAY_MS, 30)}
 MILLION = 1_000_000
-LATE_MS = 120_000  # Jobs that finished longer ago than this are normally in the aggregates.
+AGGREGATION_LAG_MS = (
+    120_000  # Jobs that finished longer ago than this are normally in the aggregates.
+)
 # Spreadsheets treat a cell with one of these prefixes as a formula.
-FORMULA = ("=", "+", "-", "@", "\t", "\r")
+FORMULA_PREFIXES = ("=", "+", "-", "@", "\t", "\r")
 
 
 class ReportQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
@@ -71,7 +73,7 @@ class _Group(NamedTuple):
     "/v1/stats/report",
     "Success, durations, worker time and cost of the last day, week or month",
     need=READ_QUEUE,
-    past=True,
+    reads_history=True,
     problems=("history_unavailable",),
 )
 async def get_report(call: Call[None, ReportQuery]) -> ReportAnswer:
@@ -85,8 +87,8 @@ async def get_report(call: Call[None, ReportQuery]) -> ReportAnswer:
     "/v1/stats/report.csv",
     "Download the job report as CSV",
     need=READ_QUEUE,
-    gives="text/csv",
-    past=True,
+    response_media_type="text/csv",
+    reads_history=True,
     problems=("history_unavailable",),
 )
 async def get_report_csv(call: Call[None, ReportQuery]) -> web.Response:
@@ -97,7 +99,7 @@ async def get_report_csv(call: Call[None, ReportQuery]) -> web.Response:
     writer.writerow([call.query.by, *ReportRow.__struct_fields__[1:]])
     for row in answer.items:
         cells = [getattr(row, name) for name in ReportRow.__struct_fields__[1:]]
-        writer.writerow([as_text(row.name or ""), *cells])
+        writer.writerow([escape_csv_cell(row.name or ""), *cells])
     name = f"quorate-{call.query.by}-{call.query.span}.csv"
     return web.Response(
         text=text.getvalue(),
@@ -107,47 +109,51 @@ async def get_report_csv(call: Call[None, ReportQuery]) -> web.Response:
     )
 
 
-def as_text(text: str) -> str:
+def escape_csv_cell(text: str) -> str:
     """Escapes a cell so that a spreadsheet does not evaluate it as a formula."""
-    return f"'{text}" if text.startswith(FORMULA) else text
+    return f"'{text}" if text.startswith(FORMULA_PREFIXES) else text
 
 
-async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
+async def _report(services: Services, query: ReportQuery) -> ReportAnswer:
     principal = PRINCIPAL.get()
-    if asked.by == "tag" and principal.queues and not principal.has_tenant:
+    if query.by == "tag" and principal.queues and not principal.has_tenant:
         raise ProblemError(
             "forbidden",
             "a report by tag covers all queues, and this key is for some queues only: group "
             "by task or queue instead",
         )
-    span_ms, steps = STEPS[asked.span]
+    span_ms, steps = SPAN_BUCKETS[query.span]
     now_ms = services.clock.now_ms()
     since_ms = now_ms - now_ms % span_ms - (steps - 1) * span_ms
-    kind = "tag" if asked.by == "tag" else "task"
-    pace = ThreadThrottle(services.vitals.loop.load)
-    found = _visible_totals(await services.history.totals(span_ms, since_ms, kind, pace), principal)
-    tenants = views.tenants(services.raft.state) if asked.by == "tenant" else set()
+    kind = "tag" if query.by == "tag" else "task"
+    throttle = ThreadThrottle(services.vitals.loop.load)
+    totals_by_key = _visible_totals(
+        await services.history.totals(span_ms, since_ms, kind, throttle), principal
+    )
+    tenants = views.tenants(services.raft.state) if query.by == "tenant" else set()
     # With a thousand tasks, this would block the event loop for too long.
-    rows = await asyncio.to_thread(_rows, found, asked, tenants, pace.of)
-    notes = _notes(asked.by, [*found.values()])
-    if len(rows) > asked.limit:
-        left = len(rows) - asked.limit
-        notes.append(f"{left:,} further rows are not shown; raise the limit to see them")
-    left_ms = await services.history.search(lambda store: uncounted_ms(store.db))
-    if 0 < left_ms < now_ms - LATE_MS:
-        services.history.hurry()
+    rows = await asyncio.to_thread(_rows, totals_by_key, query, tenants, throttle.throttled)
+    notes = _notes(query.by, [*totals_by_key.values()])
+    if len(rows) > query.limit:
+        omitted_count = len(rows) - query.limit
+        notes.append(f"{omitted_count:,} further rows are not shown; raise the limit to see them")
+    uncounted_since_ms = await services.history.search(lambda store: uncounted_ms(store.db))
+    if 0 < uncounted_since_ms < now_ms - AGGREGATION_LAG_MS:
+        services.history.speed_up_maintenance()
         notes.append(
-            f"some jobs that ended after {time_text(left_ms)} are not counted yet: try "
+            f"some jobs that ended after {time_text(uncounted_since_ms)} are not counted yet: try "
             "again in a few minutes"
         )
-    return ReportAnswer(time_field(since_ms), rows[: asked.limit], notes)
+    return ReportAnswer(time_field(since_ms), rows[: query.limit], notes)
 
 
-def _visible_totals(found: dict[Key, Total], principal: Principal) -> dict[Key, Total]:
+def _visible_totals(totals_by_key: dict[Key, Total], principal: Principal) -> dict[Key, Total]:
     """Keeps the totals of the caller's queues. A total without a queue covers all queues."""
     if not principal.queues:
-        return found
-    return {key: each for key, each in found.items() if key.queue and principal.sees(key.queue)}
+        return totals_by_key
+    return {
+        key: each for key, each in totals_by_key.items() if key.queue and principal.sees(key.queue)
+    }
 
 
 def _notes(by: str, totals: list[Total]) -> list[str]:
@@ -169,14 +175,14 @@ def _notes(by: str, totals: list[Total]) -> list[str]:
 
 
 def _rows(
-    found: dict[Key, Total],
-    asked: ReportQuery,
+    totals_by_key: dict[Key, Total],
+    query: ReportQuery,
     tenants: set[str],
     paced: Callable[[Iterable[Any]], Iterable[Any]] = iter,
 ) -> list[ReportRow]:
     groups: dict[str, _Group] = {}
-    for key, total in paced(found.items()):
-        name = _name(asked.by, key, tenants)
+    for key, total in paced(totals_by_key.items()):
+        name = _name(query.by, key, tenants)
         group = groups.get(name)
         if group is None:
             group = groups[name] = _Group(Counter(), Total(), Counter())
@@ -186,7 +192,7 @@ def _rows(
             for field in Spent.__struct_fields__:
                 group.micros[field] += micros(getattr(total.spent, field))
     rows = [_row(name, group) for name, group in paced(groups.items())]
-    rows.sort(key=lambda row: (-ORDERS[asked.order](row), row.name or ""))
+    rows.sort(key=lambda row: (-ORDERS[query.order](row), row.name or ""))
     return rows
 
 
@@ -197,16 +203,17 @@ def _name(by: str, key: Key, tenants: set[str]) -> str:
     if by == "tenant":
         tenant = key.queue.partition(".")[0]
         return tenant if tenant in tenants else "default"
-    return key.name.removeprefix(MARK_START)  # A job's creator is stored as a tag.
+    return key.name.removeprefix(HIDDEN_TAG_START)  # A job's creator is stored as a tag.
 
 
 def _row(name: str, group: _Group) -> ReportRow:
-    ended, total = group.ended, group.total
-    judged = ended["completed"] + ended["failed"]
+    by_status, total = group.ended, group.total
+    completed_or_failed = by_status["completed"] + by_status["failed"]
     return ReportRow(
-        name or None, ended["completed"], ended["failed"], ended["cancelled"], ended["skipped"],
-        round(ended["completed"] / judged, 6) if judged else None, total.busy_ms / 1000,
-        _seconds(total.quantile_ms(0.5)), _seconds(total.quantile_ms(0.95)),
+        name or None, by_status["completed"], by_status["failed"], by_status["cancelled"],
+        by_status["skipped"],
+        round(by_status["completed"] / completed_or_failed, 6) if completed_or_failed else None,
+        total.busy_ms / 1000, _seconds(total.quantile_ms(0.5)), _seconds(total.quantile_ms(0.95)),
         total.longest_ms / 1000 if total.ran else None,
         round(total.waited_ms / total.ran / 1000, 3) if total.ran else None,
         total.priced, *_money(total, group.micros),
@@ -220,8 +227,8 @@ Money = tuple[int | None, int | None, int | None, int | None, int | None]
 def _money(total: Total, sums: Counter[str]) -> Money:
     if total.spent is None:
         return None, None, None, None, None
-    million_jobs = round(total.spent.paid * MILLION / PER_MICRO / total.priced)
-    return sums["paid"], sums["wasted"], million_jobs, sums["off_peak"], sums["preemptible"]
+    per_million_jobs = round(total.spent.paid * MILLION / PER_MICRO / total.priced)
+    return sums["paid"], sums["wasted"], per_million_jobs, sums["off_peak"], sums["preemptible"]
 
 
 def _seconds(ms: float | None) -> float | None:

@@ -13,15 +13,15 @@ from cluster.actors.history.gap_fetcher import MemberHistory, PeerBusyError, Pee
 from cluster.api.access.principals import Keyring
 from cluster.api.http.tls import peer_context
 from cluster.clock import Clock
-from cluster.history.transfer.gaps import LogPlace
+from cluster.history.transfer.gaps import LogCursor
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
 HISTORY_PATH = "/v1/cluster/history"
 TRANSFER_PATH = "/v1/cluster/history/piece"
-ANSWER_BYTES_MAX = 1 << 20
+STATUS_BYTES_MAX = 1 << 20
 TRANSFER_BYTES_MAX = 256 << 20  # a single job may be large
-KEPT_SECONDS = 30.0
+KEEPALIVE_SECONDS = 30.0
 
 
 class _MissingRange(msgspec.Struct):
@@ -45,12 +45,14 @@ class PeerHistoryClient:
     made the requests."""
 
     def __init__(
-        self, token: Callable[[], str | None] = lambda: None, trusted: ssl.SSLContext | bool = True
+        self,
+        token: Callable[[], str | None] = lambda: None,
+        ssl_context: ssl.SSLContext | bool = True,
     ) -> None:
         """Creates the client. `token()` returns this node's credential, or None if access control
         is off."""
         self._token = token
-        self._trusted = trusted
+        self._ssl_context = ssl_context
         self._session: aiohttp.ClientSession | None = None
 
     @classmethod
@@ -62,18 +64,18 @@ class PeerHistoryClient:
     async def held(self, base_url: str) -> MemberHistory:
         """Returns which history a peer holds. Raises PeerRequestError. The caller sets the
         timeout."""
-        body = await self._get(base_url + HISTORY_PATH, {}, ANSWER_BYTES_MAX)
+        body = await self._get(base_url + HISTORY_PATH, {}, STATUS_BYTES_MAX)
         try:
             status = _decode(body)
         except msgspec.MsgspecError as error:
             raise PeerRequestError(
                 f"the other node's response is not a history status: {error}"
             ) from error
-        gaps = [(lack.first_index, lack.last_index) for lack in status.lacks]
+        gaps = [(gap.first_index, gap.last_index) for gap in status.lacks]
         return MemberHistory(status.cluster_id, status.complete_to, gaps)
 
     async def fetch_message(
-        self, base_url: str, start: LogPlace, last_index: int, since_ms: int
+        self, base_url: str, start: LogCursor, last_index: int, since_ms: int
     ) -> bytes:
         """Fetches one chunk. Raises PeerRequestError, or PeerBusyError if the peer is busy. The
         caller sets the timeout."""
@@ -88,7 +90,9 @@ class PeerHistoryClient:
     async def _get(self, url: str, query: dict[str, int], bytes_max: int) -> bytes:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(keepalive_timeout=KEPT_SECONDS, ssl=self._trusted),
+                connector=aiohttp.TCPConnector(
+                    keepalive_timeout=KEEPALIVE_SECONDS, ssl=self._ssl_context
+                ),
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
         token = self._token()
@@ -96,20 +100,20 @@ class PeerHistoryClient:
         try:
             async with self._session.get(
                 url, params=query, headers=headers, allow_redirects=False
-            ) as answer:
-                if (answer.content_length or 0) > bytes_max:
+            ) as response:
+                if (response.content_length or 0) > bytes_max:
                     raise PeerRequestError(
                         "the other node's response with job history is too large "
-                        f"({answer.content_length} bytes)"
+                        f"({response.content_length} bytes)"
                     )
-                body = await answer.read()
+                body = await response.read()
         except (aiohttp.ClientError, OSError) as error:
             raise PeerRequestError(str(error) or type(error).__name__) from error
-        if answer.status == 200:
+        if response.status == 200:
             return body
-        kind = PeerBusyError if "Retry-After" in answer.headers else PeerRequestError
-        raise kind(
-            f"the other node answered the request for its history with status {answer.status}: "
+        error_type = PeerBusyError if "Retry-After" in response.headers else PeerRequestError
+        raise error_type(
+            f"the other node answered the request for its history with status {response.status}: "
             f"{_detail(body)}"
         )
 

@@ -20,7 +20,7 @@ from quorate.wire.archived_log_format import MAGIC
 routes = Routes("cluster")
 
 SILENT_S = 1.0  # After this idle time, the last index is sent again.
-LATE_S = 30.0  # A reader that accepts no data for this long is disconnected.
+WRITE_TIMEOUT_S = 30.0  # A reader that accepts no data for this long is disconnected.
 STREAM_MAX_S = 600.0  # After this time the reader must reconnect and authenticate again.
 READERS_MAX = 3  # Each reader can have up to 64 MB buffered.
 
@@ -36,7 +36,7 @@ class FeedQuery(Query, forbid_unknown_fields=True, frozen=True):
     "/v1/cluster/log/entries",
     "Stream this node's committed log entries, each with the state digest after it",
     need=ADMIN,
-    gives="application/octet-stream",
+    response_media_type="application/octet-stream",
     local=True,
     problems=("log_gone", "overloaded"),
 )
@@ -77,13 +77,13 @@ async def _stream(call: Call[None, FeedQuery], feed: LogFeed, response: web.Stre
     ends_s, chunk = loop.time() + STREAM_MAX_S, MAGIC
     while not (call.services.draining or call.has_disconnected()) and loop.time() < ends_s:
         try:
-            async with asyncio.timeout(LATE_S):
+            async with asyncio.timeout(WRITE_TIMEOUT_S):
                 await response.write(chunk)
         except TimeoutError:
             if call.request.transport is not None:
                 call.request.transport.abort()
             return
-        if feed.is_late:
+        if feed.is_cut_off:
             return
         chunk = await feed.take(SILENT_S)
         if (

@@ -13,7 +13,7 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, UnconfirmedChangeError, outcome_unknown
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
-from cluster.api.nodes.members import CHANGE_MS, failover_view, regions_view
+from cluster.api.nodes.members import CHANGE_TIMEOUT_MS, failover_view, regions_view
 from cluster.consensus import MembershipError
 from cluster.consensus.regions.region_coordinator import NO_REGIONS
 from quorate.wire.cluster import (
@@ -30,7 +30,7 @@ log = logging.getLogger("quorate.regions")
 routes = Routes("cluster")
 
 
-def _regions(services: Services) -> RegionsView:
+def _require_regions(services: Services) -> RegionsView:
     """Return the cluster's regions. Raises ProblemError if it has none."""
     if (view := regions_view(services)) is None:
         raise ProblemError("region_refused", NO_REGIONS)
@@ -50,21 +50,21 @@ def _problem(services: Services, error: MembershipError) -> Exception:
     "POST",
     "/v1/cluster/switchover",
     "Start moving the voters and the leader to another region, without losing anything",
-    need=Need(("admin",), noted="switch over"),
-    hands_over=True,
+    need=Need(("admin",), audit_action="switch over"),
+    transfers_leadership=True,
     problems=("region_refused", "change_pending"),
 )
 async def switch_over(call: Call[SwitchoverRequest, Query]) -> RegionsView:
     """The cluster finishes the switchover by itself, also if its leader fails. It is complete when
     `regions.moving_to` in `GET /v1/cluster` is null again."""
     services = call.services
-    _regions(services)
+    _require_regions(services)
     try:
-        await services.raft.consensus.switch_over(call.body.to, CHANGE_MS)
+        await services.raft.consensus.switch_over(call.body.to, CHANGE_TIMEOUT_MS)
     except MembershipError as error:
         raise _problem(services, error) from None
     call.proof.mark_proven()  # the change is in the log
-    return _regions(services)
+    return _require_regions(services)
 
 
 @routes.add(
@@ -79,7 +79,7 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     """Send this request to a member of the standby. It waits until the lease, if there is one, has
     expired. Writes that the standby has not received are lost. The request may be repeated."""
     services, request = call.services, call.body
-    raft, had_lease = services.raft, _regions(services).lease_seconds is not None
+    raft, had_lease = services.raft, _require_regions(services).lease_seconds is not None
     if services.region_watch is not None:
         services.region_watch.check()
     replicated_ms = raft.state.now_ms
@@ -95,7 +95,7 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
             await app[GUARD].unapplied.require_off_everywhere(app[SESSION])
 
     try:
-        done = await raft.consensus.fail_over(
+        result = await raft.consensus.fail_over(
             request.to, ignore_obstacles=request.force, at_ms=services.clock.now_ms(),
             by=SIGNER.get(), approve=require_permission,
         )  # fmt: skip
@@ -103,8 +103,8 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
         code = "failover_unfinished" if error.code == "unknown" else "region_refused"
         raise ProblemError(code, str(error)) from None
     return FailoverAnswer(
-        request.to, failover_view(done.founding), time_field(replicated_ms),
-        round(done.silent_s, 3), had_lease, list(done.absent),
+        request.to, failover_view(result.founding), time_field(replicated_ms),
+        round(result.silent_s, 3), had_lease, list(result.absent),
         awaits_cells=services.cells is not None or services.settings.restore_awaits_cells,
     )  # fmt: skip
 
@@ -113,7 +113,7 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     "POST",
     "/v1/cluster/lease",
     "Set the standby lease, or lift it",
-    need=Need(("admin",), noted="set standby lease"),
+    need=Need(("admin",), audit_action="set standby lease"),
     local=True,  # A leader whose lease has expired takes no forwarded requests.
     problems=("region_refused", "change_pending", "no_quorum"),
 )
@@ -125,13 +125,13 @@ async def set_lease(call: Call[LeaseRequest, Query]) -> RegionsView:
     if 0 < seconds < LEASE_SECONDS_MIN:
         text = f"a lease must last at least {LEASE_SECONDS_MIN:g} seconds; 0 lifts it"
         raise ProblemError("validation", text, pointer="/seconds")
-    before, lease_ms = _regions(services).lease_seconds, round(seconds * 1000)
+    before, lease_ms = _require_regions(services).lease_seconds, round(seconds * 1000)
     try:
-        await services.raft.consensus.set_lease(lease_ms, CHANGE_MS)
+        await services.raft.consensus.set_lease(lease_ms, CHANGE_TIMEOUT_MS)
     except MembershipError as error:
-        after = _regions(services).lease_seconds
+        after = _require_regions(services).lease_seconds
         if error.code == "change_pending" and before != after == lease_ms / 1000:
             raise UnconfirmedChangeError(error.code, str(error)) from None
         raise _problem(services, error) from None
     log.warning("%s has set the standby lease to %g s", SIGNER.get() or "an operator", seconds)
-    return _regions(services)
+    return _require_regions(services)

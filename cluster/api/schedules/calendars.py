@@ -25,11 +25,11 @@ from cluster.api.job_rendering import time_field
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.schedules.date_conversion import (
     EPOCH_ORDINAL,
-    Named,
+    LabelsByDay,
     date_of,
-    named_days,
-    number_of,
-    text_of,
+    day_number,
+    day_text,
+    labels_by_day_of,
 )
 from cluster.machine import calendars
 from cluster.machine.calendars import CalendarRow
@@ -46,7 +46,7 @@ IMPORTS_KEPT = 50
 USERS_SHOWN = 1_000  # a hundred thousand schedules may name the same calendar
 
 
-def _users(row: CalendarRow) -> list[str]:
+def _schedules_using(row: CalendarRow) -> list[str]:
     return sorted(islice(row.users, USERS_SHOWN))
 
 
@@ -58,12 +58,12 @@ def _summary(row: CalendarRow) -> wire.CalendarSummary:
         day_count=len(row.days),
         first=date_of(row.days[0]) if row.days else None,
         last=date_of(row.days[-1]) if row.days else None,
-        used_by=_users(row),
+        used_by=_schedules_using(row),
         changed_at=time_field(row.changed_ms),
     )
 
 
-def _answer(row: CalendarRow) -> wire.CalendarView:
+def _calendar_view(row: CalendarRow) -> wire.CalendarView:
     return wire.CalendarView(
         name=row.name,
         description=row.description,
@@ -72,7 +72,7 @@ def _answer(row: CalendarRow) -> wire.CalendarView:
             wire.CalendarDay(date_of(day), label)
             for day, label in zip(row.days, row.labels, strict=True)
         ],
-        used_by=_users(row),
+        used_by=_schedules_using(row),
         imports=_imports(row),
         changed_at=time_field(row.changed_ms),
     )
@@ -91,30 +91,30 @@ def _find(services: Services, name: str) -> CalendarRow:
 
 
 def _created(row: CalendarRow) -> web.Response:
-    return respond(_answer(row), 201, {"Location": f"/v1/calendars/{row.name}"})
+    return respond(_calendar_view(row), 201, {"Location": f"/v1/calendars/{row.name}"})
 
 
 async def _put(
     services: Services,
     name: str,
-    named: Named,
+    labels_by_day: LabelsByDay,
     description: str,
     imports: list[wire.ImportRecord],
-    seen: CalendarRow | None,
+    current: CalendarRow | None,
 ) -> CalendarRow | None:
     """Stores the calendar and returns it. Returns None if it has changed since the version
-    `seen`."""
-    if len(named) > wire.DAYS_MAX:
+    `current`."""
+    if len(labels_by_day) > wire.DAYS_MAX:
         raise ProblemError(
             "validation", f"a calendar has at most {wire.DAYS_MAX:,} days", pointer=""
         )
     command = PutCalendar(
         name=name,
-        days=sorted(named),
-        labels=[named[day] for day in sorted(named)],
+        days=sorted(labels_by_day),
+        labels=[labels_by_day[day] for day in sorted(labels_by_day)],
         description=description,
         source=msgspec.json.encode(imports[-IMPORTS_KEPT:]).decode() if imports else "",
-        expected_version=seen.version if seen is not None else 0,
+        expected_version=current.version if current is not None else 0,
     )
     result = await services.proposer.propose(command)
     if result is Rejected.STALE_VERSION:
@@ -124,7 +124,7 @@ async def _put(
     return _find(services, name)
 
 
-def _named(row: CalendarRow) -> Named:
+def _labels_by_day(row: CalendarRow) -> LabelsByDay:
     return dict(zip(row.days, row.labels, strict=True))
 
 
@@ -140,19 +140,19 @@ async def list_calendars(call: Call[None, NamesQuery]) -> Page[wire.CalendarSumm
     "/v1/calendars",
     "Create a calendar from dates",
     need=OPERATE,
-    once=True,
+    needs_idempotency=True,
     answer=wire.CalendarView,
     status=201,
     problems=("conflict",),
 )
 async def create_calendar(call: Call[wire.CalendarRequest, Query]) -> web.Response:
     services, request = call.services, call.body
-    named = named_days(request.days, "/days")
+    labels_by_day = labels_by_day_of(request.days, "/days")
     if calendars.calendar(services.raft.state, request.name) is not None:
         raise ProblemError(
             "conflict", f"the calendar {request.name} exists already", pointer="/name"
         )
-    row = await _put(services, request.name, named, request.description, [], None)
+    row = await _put(services, request.name, labels_by_day, request.description, [], None)
     assert row is not None  # No version was expected, so there is no conflict.
     return _created(row)
 
@@ -177,19 +177,23 @@ async def import_calendar(call: Call[wire.ImportRequest, Query]) -> wire.Calenda
         request.exchange,
     )
 
-    def merged(seen: CalendarRow | None) -> tuple[Named, str, list[wire.ImportRecord]]:
-        if seen is None:
+    def merged(current: CalendarRow | None) -> tuple[LabelsByDay, str, list[wire.ImportRecord]]:
+        if current is None:
             return found, "", [record]
         if request.replace:
-            return found, seen.description, [record]
-        return {**_named(seen), **found}, seen.description, [*_imports(seen), record]
+            return found, current.description, [record]
+        return (
+            {**_labels_by_day(current), **found},
+            current.description,
+            [*_imports(current), record],
+        )
 
     for _ in range(CHANGE_TRIES):
-        seen = calendars.calendar(call.services.raft.state, request.name)
-        row = await _put(call.services, request.name, *merged(seen), seen)
+        current = calendars.calendar(call.services.raft.state, request.name)
+        row = await _put(call.services, request.name, *merged(current), current)
         if row is not None:
-            return _answer(row)
-    raise _busy(request.name)
+            return _calendar_view(row)
+    raise _contention_error(request.name)
 
 
 @routes.add(
@@ -200,7 +204,7 @@ async def import_calendar(call: Call[wire.ImportRequest, Query]) -> wire.Calenda
     problems=("unknown_calendar",),
 )
 async def get_calendar(call: Call[None, ReadQuery]) -> wire.CalendarView:
-    return _answer(_find(call.services, call.path("name")))
+    return _calendar_view(_find(call.services, call.path("name")))
 
 
 @routes.add(
@@ -208,18 +212,18 @@ async def get_calendar(call: Call[None, ReadQuery]) -> wire.CalendarView:
     "/v1/calendars/{name}",
     "Create a calendar or replace all of its days",
     need=OPERATE,
-    places={"name": wire.CalendarName},
+    path_parameters={"name": wire.CalendarName},
     answer=wire.CalendarView,
-    also=(ExtraResponse(201, wire.CalendarView, "The calendar was created"),),
+    other_responses=(ExtraResponse(201, wire.CalendarView, "The calendar was created"),),
 )
 async def put_calendar(call: Call[wire.CalendarContent, Query]) -> web.StreamResponse:
     services = call.services
     request = _request(call.path("name"), call.body)
     is_new = calendars.calendar(services.raft.state, request.name) is None
-    named = named_days(request.days, "/days")
-    row = await _put(services, request.name, named, request.description, [], None)
+    labels_by_day = labels_by_day_of(request.days, "/days")
+    row = await _put(services, request.name, labels_by_day, request.description, [], None)
     assert row is not None  # No version was expected, so there is no conflict.
-    return _created(row) if is_new else respond(_answer(row))
+    return _created(row) if is_new else respond(_calendar_view(row))
 
 
 def _request(name: str, content: wire.CalendarContent) -> wire.CalendarRequest:
@@ -237,26 +241,30 @@ def _request(name: str, content: wire.CalendarContent) -> wire.CalendarRequest:
 )
 async def change_calendar(call: Call[wire.CalendarChange, Query]) -> wire.CalendarView:
     name, change = call.path("name"), call.body
-    added = named_days(change.add, "/add")
-    removed = {number_of(day, f"/remove/{i}") for i, day in enumerate(change.remove)}
-    if both := sorted(added.keys() & removed):
+    added = labels_by_day_of(change.add, "/add")
+    removed = {day_number(day, f"/remove/{i}") for i, day in enumerate(change.remove)}
+    if conflicting := sorted(added.keys() & removed):
         raise ProblemError(
             "validation",
-            f"the day {text_of(both[0])} is both added and removed: list it in only one of "
+            f"the day {day_text(conflicting[0])} is both added and removed: list it in only one of "
             "`add` and `remove`",
             pointer="/remove",
         )
     for _ in range(CHANGE_TRIES):
-        seen = _find(call.services, name)
-        named = {d: label for d, label in _named(seen).items() if d not in removed} | added
-        description = seen.description if change.description is None else change.description
-        row = await _put(call.services, name, named, description, _imports(seen), seen)
+        current = _find(call.services, name)
+        labels_by_day = {
+            d: label for d, label in _labels_by_day(current).items() if d not in removed
+        } | added
+        description = current.description if change.description is None else change.description
+        row = await _put(
+            call.services, name, labels_by_day, description, _imports(current), current
+        )
         if row is not None:
-            return _answer(row)
-    raise _busy(name)
+            return _calendar_view(row)
+    raise _contention_error(name)
 
 
-def _busy(name: str) -> ProblemError:
+def _contention_error(name: str) -> ProblemError:
     return ProblemError(
         "version_mismatch",
         f"other requests keep changing the calendar {name}; nothing was done, try again",
@@ -273,11 +281,11 @@ def _busy(name: str) -> ProblemError:
 async def delete_calendar(call: Call[None, Query]) -> None:
     name = call.path("name")
     found, level = _find(call.services, name), call.services.raft.feature_level
-    with replacing(lambda: encode_json(_answer(found)), level):
+    with replacing(lambda: encode_json(_calendar_view(found)), level):
         result = await call.services.proposer.propose(DeleteCalendar(name))
     if result is Rejected.IN_USE:
         row = _find(call.services, name)
-        shown = ", ".join(_users(row)[:5]) + (", ..." if len(row.users) > 5 else "")
+        shown = ", ".join(_schedules_using(row)[:5]) + (", ..." if len(row.users) > 5 else "")
         raise ProblemError(
             "in_use",
             f"the calendar cannot be deleted while it is in use: {name} is named by "
@@ -295,7 +303,7 @@ async def delete_calendar(call: Call[None, Query]) -> None:
 # a thread.
 
 
-def holidays_of(request: ImportRequest) -> Named:
+def holidays_of(request: ImportRequest) -> LabelsByDay:
     """Returns the holidays as days since 1970 with labels. Raises ProblemError that names the
     field."""
     library = _library()
@@ -305,10 +313,10 @@ def holidays_of(request: ImportRequest) -> Named:
     else:
         assert request.country is not None  # Request validation ensures this.
         found = _of_country(library, request.country, request.subdivision, years)
-    named = {day.toordinal() - EPOCH_ORDINAL: label for day, label in found.items()}
-    if not named:
+    labels_by_day = {day.toordinal() - EPOCH_ORDINAL: label for day, label in found.items()}
+    if not labels_by_day:
         raise _invalid("/years", "no holidays are known for these years")
-    return named
+    return labels_by_day
 
 
 def holidays_version() -> str:
@@ -329,29 +337,41 @@ def _library() -> Any:
 
 
 def _of_country(library: Any, country: str, subdivision: str | None, years: list[int]) -> Any:
-    known = library.list_supported_countries()
-    if country not in known:
-        raise _invalid("/country", _unknown("country", country, known, "write an ISO code like DE"))
-    parts = known[country]
-    if subdivision is not None and subdivision not in parts:
-        example = f"{country} has {', '.join(sorted(parts)[:8])}" if parts else "it has none"
-        raise _invalid("/subdivision", _unknown("subdivision", subdivision, parts, example))
+    supported = library.list_supported_countries()
+    if country not in supported:
+        raise _invalid(
+            "/country",
+            _unknown_value_text("country", country, supported, "write an ISO code like DE"),
+        )
+    subdivisions = supported[country]
+    if subdivision is not None and subdivision not in subdivisions:
+        example = (
+            f"{country} has {', '.join(sorted(subdivisions)[:8])}"
+            if subdivisions
+            else "it has none"
+        )
+        raise _invalid(
+            "/subdivision", _unknown_value_text("subdivision", subdivision, subdivisions, example)
+        )
     return library.country_holidays(country, subdiv=subdivision, years=years)
 
 
 def _of_exchange(library: Any, exchange: str, years: list[int]) -> Any:
-    known = library.list_supported_financial()
-    if exchange not in known:
-        raise _invalid("/exchange", _unknown("exchange", exchange, known, "write a code like XNYS"))
+    supported = library.list_supported_financial()
+    if exchange not in supported:
+        raise _invalid(
+            "/exchange",
+            _unknown_value_text("exchange", exchange, supported, "write a code like XNYS"),
+        )
     return library.financial_holidays(exchange, years=years)
 
 
-def _unknown(what: str, given: str, known: Iterable[str], example: str) -> str:
+def _unknown_value_text(what: str, value: str, supported: Iterable[str], example: str) -> str:
     from difflib import get_close_matches
 
-    close = get_close_matches(given.upper(), list(known), n=1)
+    close = get_close_matches(value.upper(), list(supported), n=1)
     hint = f"did you mean {close[0]}?" if close else f"write {example}"
-    return f"{given!r} is not a known {what}: {hint}"
+    return f"{value!r} is not a known {what}: {hint}"
 
 
 def _invalid(pointer: str, text: str) -> ProblemError:

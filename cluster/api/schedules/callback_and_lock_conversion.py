@@ -22,13 +22,13 @@ from cluster.machine.jobs.description_and_metadata import read_notes
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWorkflow
 from cluster.machine.views import ScheduleView
-from cluster.machine.workers.job_requirements import PARTS, Wants
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 from quorate.wire import schedules as wire
 
 Links = tuple[Callback | None, Callback | None, Needs | None]
 WithRunIndex = PutPipelineSchedule | ScheduleView
 NO_NEEDS = Needs()
-NEEDS_NOTHING: dict[str, None] = dict.fromkeys(
+EMPTY_NEEDS_FIELDS: dict[str, None] = dict.fromkeys(
     (
         *("keys", "costs", "locks", "resources", "requires", "avoids", "prefers"),
         *("description", "metadata"),
@@ -61,8 +61,8 @@ def with_callbacks_and_requirements(
     needs = needs_of(request)
     if on_success is None and on_failure is None and needs is None:
         return put
-    given = "schedules with follow-up jobs, keys, locks or other requirements need"
-    require_level(services.raft.feature_level, LEVEL_6, given)
+    feature = "schedules with follow-up jobs, keys, locks or other requirements need"
+    require_level(services.raft.feature_level, LEVEL_6, feature)
     if stored is not None:
         on_success = _keep_creator(on_success, stored.on_success)
         on_failure = _keep_creator(on_failure, stored.on_failure)
@@ -92,18 +92,18 @@ def _decrypt_callback(services: Services, callback: Callback | None) -> Callback
 def _keep_creator(callback: Callback | None, stored: Callback | None) -> Callback | None:
     """Returns the stored follow-up job if the new one differs only in its creator, else the new
     one."""
-    return stored if _without_maker(callback) == _without_maker(stored) else callback
+    return stored if _without_creator(callback) == _without_creator(stored) else callback
 
 
-def _without_maker(callback: Callback | None) -> Callback | None:
+def _without_creator(callback: Callback | None) -> Callback | None:
     if callback is None:
         return None
     return replace(
         callback,
         spec=replace(callback.spec, tags=split_tags(callback.spec)[0]),
         opening=escape_plaintext(callback.opening),
-        on_success=_without_maker(callback.on_success),
-        on_failure=_without_maker(callback.on_failure),
+        on_success=_without_creator(callback.on_success),
+        on_failure=_without_creator(callback.on_failure),
     )
 
 
@@ -135,15 +135,15 @@ def needs_answer(needs: Needs | None) -> dict[str, Any]:
     keys = needs.keys.keys if needs.keys is not None else ()
     wants = (needs.keys.wants if needs.keys is not None else None) or Wants()
     notes = read_notes(needs.notes)
-    given: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "keys": {without_tenant(key.name): key.value for key in keys},
         "costs": {without_tenant(key.name): key.cost for key in keys if key.cost != 1},
         "locks": [*map(without_tenant, needs.locks)],
-        "resources": {name: amount / PARTS for name, amount in wants.resources},
+        "resources": {name: amount / AMOUNT_SCALE for name, amount in wants.resources},
         "requires": dict(wants.requires),
         "avoids": dict(wants.avoids),
         "prefers": dict(wants.prefers),
         "description": notes.description,
         "metadata": notes.metadata,
     }
-    return {name: value for name, value in given.items() if value}
+    return {name: value for name, value in fields.items() if value}

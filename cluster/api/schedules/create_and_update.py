@@ -37,7 +37,7 @@ from cluster.api.jobs.declared_task_defaults import (
 )
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import (
-    BY_ADDRESS,
+    ADVICE_SEND_ADDRESS,
     definition_payload,
     instant_ms,
     spec_of,
@@ -52,12 +52,12 @@ from cluster.api.schedules.callback_and_lock_conversion import (
     workflow_of,
 )
 from cluster.api.schedules.inherited_task_options import (
-    after_change,
-    filled,
+    acting_as_author,
     nothing_omitted,
+    omissions_after_change,
     omissions_of,
-    on_behalf,
     with_current_defaults,
+    with_defaults_and_omissions,
     with_omissions,
     with_run_index,
 )
@@ -96,13 +96,15 @@ IF_MATCH = Header(
 )
 ETAG = Header("ETag", "The version of the schedule, for If-Match.")
 TRIES_MAX = 8  # The most tries of an update that conflicts with concurrent updates.
-SOURCES = ("schedule", "every_seconds", "at", "any_of")
-WORK = ("name", "command", "workflow", "template")
+TRIGGER_FIELDS = ("schedule", "every_seconds", "at", "any_of")
+WORK_FIELDS = ("name", "command", "workflow", "template")
 WORKFLOW_RUN_OPTIONS = ("tags", *FOLLOW_UPS)  # the job options that a schedule of workflows has too
-MERGED = ("dst", "retry")  # changed field by field; everything else is replaced as a whole
+MERGED_FIELDS = ("dst", "retry")  # changed field by field; everything else is replaced as a whole
 
 Outcome = Literal["created", "changed", "unchanged"]
-KNOWN = frozenset(field.encode_name for field in msgspec.structs.fields(wire.ScheduleRequest))
+REQUEST_FIELDS = frozenset(
+    field.encode_name for field in msgspec.structs.fields(wire.ScheduleRequest)
+)
 _decode_request: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRequest, False)
 _decode_fields = msgspec.json.Decoder(dict[str, Raw]).decode
 
@@ -118,20 +120,24 @@ class Condition(NamedTuple):
         """Raises the problem `version_mismatch` if the schedule does not meet the precondition."""
         if view is None:
             if self.must_exist:
-                raise mismatch("there is no such schedule, so it cannot match If-Match")
+                raise version_mismatch_error(
+                    "there is no such schedule, so it cannot match If-Match"
+                )
         elif self.must_be_new:
-            raise mismatch("the schedule exists already, and the request has If-None-Match: *")
+            raise version_mismatch_error(
+                "the schedule exists already, and the request has If-None-Match: *"
+            )
         elif self.version and view.version != self.version:
-            raise mismatch(
+            raise version_mismatch_error(
                 f"the schedule is at version {view.version}, which is not the version in If-Match"
             )
 
 
-def mismatch(detail: str) -> ProblemError:
+def version_mismatch_error(detail: str) -> ProblemError:
     return ProblemError("version_mismatch", f"{detail}; nothing was changed")
 
 
-def condition_of(request: web.Request) -> Condition:
+def precondition_of(request: web.Request) -> Condition:
     """Parses the precondition headers. Raises ProblemError for a malformed If-Match."""
     must_be_new = request.headers.get("If-None-Match", "").strip() == "*"
     text = request.headers.get("If-Match")
@@ -146,15 +152,15 @@ def condition_of(request: web.Request) -> Condition:
     return Condition(int(digits), must_exist=True, must_be_new=must_be_new)
 
 
-def version_asked(services: Services, request: web.Request, schedule_id: str) -> int:
+def checked_version(services: Services, request: web.Request, schedule_id: str) -> int:
     """Checks the precondition and returns the version for the command to check again, or 0 for any
     version. Raises the problem `version_mismatch`."""
-    condition = condition_of(request)
+    condition = precondition_of(request)
     condition.check(views.schedule(services.raft.state, schedule_id))
     return condition.version if services.raft.feature_level >= LEVEL_5 else 0
 
 
-class Stored(NamedTuple):
+class UpdateResult(NamedTuple):
     """The result of an update, with the schedule after and before it."""
 
     outcome: Outcome
@@ -179,8 +185,8 @@ def requested_schedule(services: Services, request: wire.ScheduleRequest) -> Req
 
         request = request if starts_workflow(request) else with_template_named(services, request)
     if not starts_workflow(request):
-        return RequestedSchedule(*filled(services, request))
-    complete, omissions = filled(services, replace(request, name=UNSET))
+        return RequestedSchedule(*with_defaults_and_omissions(services, request))
+    complete, omissions = with_defaults_and_omissions(services, replace(request, name=UNSET))
     return RequestedSchedule(replace(complete, name=request.name), omissions)
 
 
@@ -193,29 +199,31 @@ def partial_update(
 ) -> RequestedSchedule:
     """Prepares a partial update. `request` is the stored definition with the fields `names`
     changed."""
-    omissions = after_change(services, view, request, names)
+    omissions = omissions_after_change(services, view, request, names)
     return RequestedSchedule(with_defaults(services, request, only=names), omissions, True)
 
 
 async def command_for(
     services: Services,
-    wanted: RequestedSchedule,
+    requested: RequestedSchedule,
     schedule_id: str,
     stored: ScheduleView | None = None,
 ) -> PutSchedule:
-    """Builds the command like `draft`, and adds the record of omitted options. Raises
+    """Builds the command like `draft_command`, and adds the record of omitted options. Raises
     ProblemError."""
-    command = await draft(services, wanted.request, schedule_id, stored, wanted.author)
-    if wanted.omissions is None:
+    command = await draft_command(
+        services, requested.request, schedule_id, stored, requested.author
+    )
+    if requested.omissions is None:
         is_open = isinstance(command, PutOpenSchedule)
-        return with_omissions(command, nothing_omitted(wanted.request)) if is_open else command
-    if wanted.is_partial and not starts_workflow(wanted.request):
+        return with_omissions(command, nothing_omitted(requested.request)) if is_open else command
+    if requested.is_partial and not starts_workflow(requested.request):
         # Another task or queue may have other defaults.
-        return with_current_defaults(services, command, wanted.omissions, stored)
-    return with_omissions(command, wanted.omissions)
+        return with_current_defaults(services, command, requested.omissions, stored)
+    return with_omissions(command, requested.omissions)
 
 
-async def draft(
+async def draft_command(
     services: Services,
     request: wire.ScheduleRequest,
     schedule_id: str,
@@ -244,7 +252,7 @@ async def draft(
     if stored is not None and plan == stored.plan and stored.next_nominal_ms:
         next_fire_ms, next_nominal_ms = stored.next_fire_ms, stored.next_nominal_ms
     queue_s, total_s = request.queue_timeout_seconds, request.total_timeout_seconds
-    with nullcontext() if author is None else on_behalf(author):
+    with nullcontext() if author is None else acting_as_author(author):
         spec, payload, workflow = await _work_of(services, request, stored)
     put = PutSchedule(
         schedule_id,
@@ -288,7 +296,7 @@ async def _work_of(
         return await build(services, request, stored)
     spec = spec_of(request, services.settings)
     require_queue(spec.queue)
-    payload = definition_payload(request, services.settings, BY_ADDRESS)
+    payload = definition_payload(request, services.settings, ADVICE_SEND_ADDRESS)
     if b"quorate." in payload and PLACEHOLDER.search(payload):
         from cluster.api.schedules.scheduled_workflows import require_known_placeholders
 
@@ -332,17 +340,20 @@ async def update(
     schedule_id: str,
     build: Callable[[ScheduleView | None], RequestedSchedule],
     condition: Condition,
-) -> Stored:
+) -> UpdateResult:
     """Stores the definition that `build` derives from the current schedule. Raises ProblemError."""
     for _ in range(TRIES_MAX):
         before = known(services, schedule_id)
         condition.check(before)
-        wanted = build(before)
-        request, command = wanted.request, await command_for(services, wanted, schedule_id, before)
+        requested = build(before)
+        request, command = (
+            requested.request,
+            await command_for(services, requested, schedule_id, before),
+        )
         if before is not None and is_unchanged(before, command):
             if not await _note_omissions(services, before, command):
                 continue
-            return await _paused(services, request, Stored("unchanged", before, before))
+            return await _apply_paused(services, request, UpdateResult("unchanged", before, before))
         level = services.raft.feature_level if before is not None else 0
         stored_before = partial(_stored_definition, services, schedule_id)
         async with reserve_schedule_quota(services) if before is None else nullcontext():
@@ -351,10 +362,10 @@ async def update(
         if isinstance(result, Scheduled):
             version = _version(services, result, before)
             view = _as_stored(find(services, schedule_id), command, version)
-            stored = Stored("created" if before is None else "changed", view, before)
-            return await _paused(services, request, stored)
+            stored = UpdateResult("created" if before is None else "changed", view, before)
+            return await _apply_paused(services, request, stored)
         assert isinstance(result, Rejected), result
-        if result not in OVERTAKEN:
+        if result not in CONCURRENT_CHANGE_REJECTIONS:
             raise refusal(result)
     raise ProblemError("conflict", "other requests keep changing this schedule; try again")
 
@@ -409,7 +420,7 @@ def _as_stored(view: ScheduleView, command: PutSchedule, version: int) -> Schedu
     )
 
 
-OVERTAKEN = (
+CONCURRENT_CHANGE_REJECTIONS = (
     Rejected.CONFLICT,
     Rejected.STALE_VERSION,
     Rejected.UNKNOWN_SCHEDULE,
@@ -417,7 +428,9 @@ OVERTAKEN = (
 )
 
 
-async def _paused(services: Services, request: wire.ScheduleRequest, stored: Stored) -> Stored:
+async def _apply_paused(
+    services: Services, request: wire.ScheduleRequest, stored: UpdateResult
+) -> UpdateResult:
     """Pauses or resumes the schedule if the request's `paused` asks for it."""
     view = stored.view
     if request.paused is None or stored.before is None or request.paused == view.paused:
@@ -432,10 +445,10 @@ async def _paused(services: Services, request: wire.ScheduleRequest, stored: Sto
             raise
         # The definition is stored, so the request must not be repeated on another leader.
         raise OutcomeUnknown from None
-    now = find(services, view.id)
-    if now.version != view.version:
-        now = replace(view, paused=request.paused, note=request.note or "")
-    return Stored("changed", now, stored.before)
+    current = find(services, view.id)
+    if current.version != view.version:
+        current = replace(view, paused=request.paused, note=request.note or "")
+    return UpdateResult("changed", current, stored.before)
 
 
 async def resume(services: Services, view: ScheduleView, version: int = 0) -> list[Missed]:
@@ -509,7 +522,7 @@ def unknown_schedule(schedule_id: str) -> ProblemError:
     )
 
 
-def named(request: wire.ScheduleRequest, schedule_id: str) -> wire.ScheduleRequest:
+def require_matching_id(request: wire.ScheduleRequest, schedule_id: str) -> wire.ScheduleRequest:
     """Returns the request. Raises ProblemError if its `id` differs from the id in the URL."""
     if request.id is not None and with_tenant(request.id) != schedule_id:
         raise validation_error(
@@ -524,14 +537,14 @@ def as_first_stored(request: wire.ScheduleRequest, view: ScheduleView) -> wire.S
     """Fills a retried request's omitted options from the stored schedule, because the declaration
     that supplied them has changed since."""
     stored = _decode_request.decode_json(encode_json(definition_of(view)))
-    first: wire.ScheduleRequest = _with_omitted(request, stored)
-    return first
+    original: wire.ScheduleRequest = _with_omitted(request, stored)
+    return original
 
 
 def _with_omitted(request: Any, stored: Any) -> Any:
-    given = given_options(request)
-    changes = {name: getattr(stored, name) for name in OPTIONS if name not in given}
-    for name in given.intersection(FOLLOW_UPS):
+    explicit_options = given_options(request)
+    changes = {name: getattr(stored, name) for name in OPTIONS if name not in explicit_options}
+    for name in explicit_options.intersection(FOLLOW_UPS):
         if getattr(stored, name) is not None:
             changes[name] = _with_omitted(getattr(request, name), getattr(stored, name))
     return replace(request, **changes)
@@ -542,15 +555,15 @@ def changed_request(
 ) -> RequestedSchedule:
     """Applies a PATCH to the stored definition. Null resets a field to its default, which is the
     task's declared option if there is one."""
-    unknown = next((name for name in fields if name not in KNOWN), None)
+    unknown = next((name for name in fields if name not in REQUEST_FIELDS), None)
     if unknown is not None:
         fields = {unknown: fields[unknown]}  # One unknown field is enough for the error.
     stored = _decode_fields(encode_json(definition_of(view)))
     if view.payload in (b"", ABSENT):
         del stored["payload"]
     _drop_replaced_work(stored, fields, was_workflow=view.workflow is not None)
-    if any(name in fields and bytes(fields[name]) != b"null" for name in SOURCES):
-        for name in (*SOURCES, "anchor"):
+    if any(name in fields and bytes(fields[name]) != b"null" for name in TRIGGER_FIELDS):
+        for name in (*TRIGGER_FIELDS, "anchor"):
             stored.pop(name, None)  # the new source replaces the old one, whatever its kind
     if "calendars" in fields and "on_holiday" not in fields:
         stored.pop("on_holiday", None)  # Its default depends on whether there are calendars.
@@ -558,21 +571,21 @@ def changed_request(
         stored.pop("name", None)
         stored.pop("payload", None)
     for name, value in fields.items():
-        if bytes(value) == b"null" and name in KNOWN:
+        if bytes(value) == b"null" and name in REQUEST_FIELDS:
             stored.pop(name, None)
-        elif name in MERGED and name in stored and bytes(stored[name]) != b"null":
+        elif name in MERGED_FIELDS and name in stored and bytes(stored[name]) != b"null":
             stored[name] = _merged(stored[name], value)
         else:
             stored[name] = value
     request = _decode_request.decode_json(encode_json(stored))
     if "start_at" in fields and not {"anchor", "any_of"} & fields.keys():
         _follow_start(request, view.plan.start_ms)
-    wanted = partial_update(services, view, named(request, view.id), fields.keys())
-    return wanted if view.workflow is None else _with_author(services, view, wanted, fields)
+    requested = partial_update(services, view, require_matching_id(request, view.id), fields.keys())
+    return requested if view.workflow is None else _with_author(services, view, requested, fields)
 
 
 def _with_author(
-    services: Services, view: ScheduleView, wanted: RequestedSchedule, fields: dict[str, Raw]
+    services: Services, view: ScheduleView, requested: RequestedSchedule, fields: dict[str, Raw]
 ) -> RequestedSchedule:
     """Decides in which tenant the names in a patched workflow are read. Raises ProblemError.
 
@@ -580,16 +593,16 @@ def _with_author(
     red. Reading it with the key of a cluster admin would move the steps out of their tenant.
     """
     author, principal = omissions_of(services, view.id), PRINCIPAL.get()
-    if author is None or wanted.omissions is None or author.tenant == principal.tenant:
-        return wanted
+    if author is None or requested.omissions is None or author.tenant == principal.tenant:
+        return requested
     if _given_work(fields):
         queues = tuple(sorted(principal.queues))
-        return wanted._replace(
-            omissions=replace(wanted.omissions, tenant=principal.tenant, queues=queues)
+        return requested._replace(
+            omissions=replace(requested.omissions, tenant=principal.tenant, queues=queues)
         )
     # Parameters can choose queues, so a restricted key must not set them with the author's rights.
     may_gain_rights = principal.queues and fields.keys() & {"parameters", "template_version"}
-    if may_gain_rights or wanted.omissions.tenant != author.tenant:
+    if may_gain_rights or requested.omissions.tenant != author.tenant:
         key = f"a key of the tenant {author.tenant}" if author.tenant else "a key without a tenant"
         raise ProblemError(
             "conflict",
@@ -597,11 +610,11 @@ def _with_author(
             f"other queues for your key. Nothing was changed. Use {key}, or also give `workflow` "
             "or `template`.",
         )
-    return wanted._replace(author=author)
+    return requested._replace(author=author)
 
 
 def _given_work(fields: dict[str, Raw]) -> set[str]:
-    return {name for name in WORK if name in fields and bytes(fields[name]) != b"null"}
+    return {name for name in WORK_FIELDS if name in fields and bytes(fields[name]) != b"null"}
 
 
 def _drop_replaced_work(
@@ -609,17 +622,17 @@ def _drop_replaced_work(
 ) -> None:
     """Removes the stored fields that do not fit what the schedule starts after the change. A new
     `name`, `command`, `workflow` or `template` replaces any of the others."""
-    given = _given_work(fields)
+    work_fields = _given_work(fields)
     dropped: list[str] = []
-    if was_workflow or given & {"workflow", "template"}:
+    if was_workflow or work_fields & {"workflow", "template"}:
         dropped += [
             "name",
             "payload",
             *(each for each in OPTIONS if each not in WORKFLOW_RUN_OPTIONS),
         ]
-    if given:
+    if work_fields:
         dropped += ["workflow", "template", "template_version"]
-    if given - {"template"}:
+    if work_fields - {"template"}:
         dropped.append("parameters")
     for name in dropped:
         stored.pop(name, None)
@@ -637,5 +650,5 @@ def _merged(stored: Raw, change: Raw) -> Raw:
         fields = _decode_fields(change)
     except msgspec.DecodeError:
         return change  # It is not an object. Validation reports that later.
-    both = {**_decode_fields(stored), **fields}
-    return Raw(encode_json({k: v for k, v in both.items() if bytes(v) != b"null"}))
+    merged_fields = {**_decode_fields(stored), **fields}
+    return Raw(encode_json({k: v for k, v in merged_fields.items() if bytes(v) != b"null"}))

@@ -9,38 +9,38 @@ from quorate.wire.calendars import LabelledDay
 
 EPOCH_ORDINAL = 719_163  # of 1970-01-01
 
-Named = dict[int, str]  # days since 1970 with their labels
+LabelsByDay = dict[int, str]  # days since 1970 with their labels
 
 
-def named_days(days: list[date | LabelledDay], where: str) -> Named:
+def labels_by_day_of(days: list[date | LabelledDay], pointer: str) -> LabelsByDay:
     """Maps day numbers to labels. Raises ProblemError for a date before 1970 or a duplicate
     date."""
-    named: Named = {}
+    labels: LabelsByDay = {}
     for index, day in enumerate(days):
-        given = day if isinstance(day, LabelledDay) else LabelledDay(day)
-        number = number_of(given.date, f"{where}/{index}")
-        if number in named:
+        labelled = day if isinstance(day, LabelledDay) else LabelledDay(day)
+        number = day_number(labelled.date, f"{pointer}/{index}")
+        if number in labels:
             raise ProblemError(
                 "validation",
-                f"the day {given.date} is given twice: list each day of a calendar once",
-                pointer=f"{where}/{index}",
+                f"the day {labelled.date} is given twice: list each day of a calendar once",
+                pointer=f"{pointer}/{index}",
             )
-        named[number] = given.label
-    return named
+        labels[number] = labelled.label
+    return labels
 
 
-def number_of(day: date, where: str) -> int:
+def day_number(day: date, pointer: str) -> int:
     number = day.toordinal() - EPOCH_ORDINAL
     if number < 0:
         raise ProblemError(
             "validation",
             f"the date {day} is before 1970, which is the earliest supported year",
-            pointer=where,
+            pointer=pointer,
         )
     return number
 
 
-def text_of(number: int) -> str:
+def day_text(number: int) -> str:
     return date.fromordinal(number + EPOCH_ORDINAL).isoformat()
 
 

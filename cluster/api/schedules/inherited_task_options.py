@@ -69,11 +69,11 @@ log = logging.getLogger("quorate.schedules")
 REASON = "declaration"
 PROPOSALS_AT_ONCE = 100
 IN_REQUEST_MAX = 1_000  # The most schedules that are updated while the declaring worker waits.
-LEFT_OUT = {name: getattr(CallbackRequest(), name) for name in OPTIONS}
+OMITTED_VALUES = {name: getattr(CallbackRequest(), name) for name in OPTIONS}
 _decode: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRequest, False)
 
 # For each schedule, a hash of everything that its options were last computed from.
-Checked = dict[str, int]
+InputHashes = dict[str, int]
 
 
 def omissions_of(services: Services, schedule_id: str) -> Omissions | None:
@@ -88,7 +88,7 @@ def request_of(definition: ScheduleView | PutSchedule) -> wire.ScheduleRequest:
 # -- requests --------------------------------------------------------------------------------------
 
 
-def filled(
+def with_defaults_and_omissions(
     services: Services, request: wire.ScheduleRequest
 ) -> tuple[wire.ScheduleRequest, Omissions | None]:
     """Returns the request with its task's declared defaults, and the record of what it omitted."""
@@ -132,7 +132,7 @@ def _option(path: str) -> str:
     return path.partition("/")[0]
 
 
-def after_change(
+def omissions_after_change(
     services: Services, view: ScheduleView, request: wire.ScheduleRequest, names: Collection[str]
 ) -> Omissions | None:
     """Returns the record of omitted options after a partial change. `request` is the changed
@@ -197,15 +197,15 @@ def with_run_index(
 
 
 @contextmanager
-def on_behalf(omissions: Omissions, maker: str = "") -> Iterator[None]:
+def acting_as_author(omissions: Omissions, creator: str = "") -> Iterator[None]:
     """Makes the enclosed block act with the tenant and queues of the API key that stored the
     schedule.
     """
     queues, tenant = omissions.queues, omissions.tenant
-    beginnings = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
+    queue_prefixes = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
     principal = ANYBODY._replace(
-        queues=frozenset(queues), beginnings=beginnings, tenant=tenant, prefix=prefix_of(tenant),
-        label=maker,
+        queues=frozenset(queues), beginnings=queue_prefixes, tenant=tenant,
+        prefix=prefix_of(tenant), label=creator,
     )  # fmt: skip
     token = PRINCIPAL.set(principal)
     try:
@@ -215,7 +215,7 @@ def on_behalf(omissions: Omissions, maker: str = "") -> Iterator[None]:
 
 
 def _only_given(job: Any, given: Collection[str], path: str = "") -> Any:
-    changes = {name: value for name, value in LEFT_OUT.items() if path + name not in given}
+    changes = {name: value for name, value in OMITTED_VALUES.items() if path + name not in given}
     origins = [tag for tag in dict.fromkeys(job.tags or ()) if tag.startswith(ORIGIN_TAGS)]
     if "tags" in changes and origins:
         changes["tags"] = origins
@@ -230,7 +230,7 @@ def with_current_defaults(
 ) -> PutOpenSchedule:
     """Returns the command with the declared options in place of those that were left out. Raises
     ProblemError and KeyMissing."""
-    with on_behalf(omissions, split_tags(put.spec)[1] or ""):
+    with acting_as_author(omissions, split_tags(put.spec)[1] or ""):
         bare = _only_given(request_of(put), omissions.given)
         request = with_defaults(services, bare)
         spec = with_creator_of(spec_of(request, services.settings), put.spec)
@@ -259,7 +259,7 @@ async def _with_current_workflow(
     Raises ProblemError and KeyMissing."""
     from cluster.api.schedules.scheduled_workflows import build, without_job_options
 
-    with on_behalf(omissions, split_tags(put.spec)[1] or ""):
+    with acting_as_author(omissions, split_tags(put.spec)[1] or ""):
         bare = _only_given(without_job_options(request_of(put)), omissions.given)
         request = with_defaults(services, bare)
         spec, _, workflow = await build(services, request, stored)
@@ -275,12 +275,12 @@ def _options(definition: ScheduleView | PutSchedule) -> tuple[object, ...]:
     return definition.spec, timeouts, links_of(definition), workflow and workflow.digest
 
 
-async def _update(services: Services, schedule_id: str) -> PutOpenSchedule | None:
+async def _refresh_command(services: Services, schedule_id: str) -> PutOpenSchedule | None:
     """Returns the command that brings a schedule up to date, or None if it is up to date."""
     view = views.schedule(services.raft.state, schedule_id)
     omissions = omissions_of(services, schedule_id)
     assert view is not None and omissions is not None
-    with on_behalf(omissions):
+    with acting_as_author(omissions):
         view = decrypt_schedule(services, view)
     stored = PutOpenSchedule(
         view.id, view.spec, view.payload, "", 0, view.next_fire_ms, True, view.queue_timeout_ms,
@@ -304,7 +304,7 @@ def _tasks(name: str, *follow_ups: Callback | None) -> Iterator[str]:
         yield from _tasks(each.spec.name, each.on_success, each.on_failure)
 
 
-def _basis(services: Services, schedule_id: str, only: Collection[str] | None) -> int | None:
+def _input_hash(services: Services, schedule_id: str, only: Collection[str] | None) -> int | None:
     """Returns a hash of the declarations and templates from which a schedule's omitted options are
     derived, to detect changes. Returns None if no declaration concerns the schedule.
     """
@@ -327,41 +327,43 @@ def _basis(services: Services, schedule_id: str, only: Collection[str] | None) -
     if only is not None and not any(name in only for name in names):
         return None
     tenants = dict.fromkeys(("", omissions.tenant, row.spec.queue.partition(".")[0]))
-    found = tuple(find_declaration(services, tenant, task) for task in tasks for tenant in tenants)
-    if workflow is None and not omissions.has_defaults and not any(found):
+    task_declarations = tuple(
+        find_declaration(services, tenant, task) for task in tasks for tenant in tenants
+    )
+    if workflow is None and not omissions.has_defaults and not any(task_declarations):
         return None
-    return hash((row.version, omissions, found, *versions))
+    return hash((row.version, omissions, task_declarations, *versions))
 
 
 async def follow_declarations(
-    services: Services, checked: Checked, only: Collection[str] | None = None
+    services: Services, input_hashes: InputHashes, only: Collection[str] | None = None
 ) -> bool:
     """Stores the schedules again whose options are out of date. With `only`, looks at a limited
     number of schedules of these tasks or templates. Returns False if some must be tried
     again."""
     slices, is_done, count = Slices(services.clock), True, 0
     commands: list[PutOpenSchedule] = []
-    before = checked.copy()
-    checked.clear()
+    previous_hashes = input_hashes.copy()
+    input_hashes.clear()
     for schedule_id in services.raft.state.tables[ScheduleOmissionTable].ids():
         await slices.step()
-        if (basis := _basis(services, schedule_id, only)) is None:
+        if (input_hash := _input_hash(services, schedule_id, only)) is None:
             continue
         count += 1
         if only is not None and count > IN_REQUEST_MAX:
             break
-        checked[schedule_id] = basis
-        if before.get(schedule_id) == basis:
+        input_hashes[schedule_id] = input_hash
+        if previous_hashes.get(schedule_id) == input_hash:
             continue
         try:
-            command = await _update(services, schedule_id)
+            command = await _refresh_command(services, schedule_id)
         except (ProblemError, KeyMissing) as error:
             log.warning(
                 "schedule %s could not be updated to its task's new options: %s", schedule_id, error
             )
             continue
         if command is not None:
-            del checked[schedule_id]
+            del input_hashes[schedule_id]
             commands.append(command)
         if len(commands) >= PROPOSALS_AT_ONCE:
             is_done &= await _store(services, commands)

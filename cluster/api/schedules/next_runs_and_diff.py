@@ -10,7 +10,7 @@ from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE
+from cluster.api.access.role_permissions import READ_QUEUE, READ_QUEUE_PAYLOADS
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.http.request_body_decoding import BodyDecoder
@@ -43,14 +43,14 @@ _decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
 async def next_runs(call: Call[None, NextQuery]) -> wire.Forecast:
     """A pause is ignored, because it may end at any time."""
     view, query = find(call.services, call.path("schedule_id")), call.query
-    coming = UpcomingRuns(
+    upcoming = UpcomingRuns(
         call.services,
         view.plan,
         view.id,
         _remaining_executions(view.max_executions, view.executions),
     )
     after_ms = _after_ms(call.services, query.after)
-    return await _next(coming, after_ms, query.count, query.omitted, exists=True)
+    return await _forecast(upcoming, after_ms, query.count, query.omitted, exists=True)
 
 
 @routes.add(
@@ -64,10 +64,10 @@ async def preview_schedule(call: Call[wire.PreviewRequest, Query]) -> wire.Forec
     now_ms = services.clock.now_ms()
     schedule_id = request.id or ""
     _check_job(request, services.settings)
-    plan = await checked(services, plan_of(request, now_ms), request, schedule_id, now_ms)
+    plan = await validated_plan(services, plan_of(request, now_ms), request, schedule_id, now_ms)
     after_ms = _after_ms(services, request.after)
-    coming = UpcomingRuns(services, plan, schedule_id, request.max_executions)
-    return await _next(coming, after_ms, request.count, request.omitted, exists=False)
+    upcoming = UpcomingRuns(services, plan, schedule_id, request.max_executions)
+    return await _forecast(upcoming, after_ms, request.count, request.omitted, exists=False)
 
 
 def _check_job(request: wire.PreviewRequest, settings: Settings) -> None:
@@ -78,7 +78,7 @@ def _check_job(request: wire.PreviewRequest, settings: Settings) -> None:
     needs_of(request)
 
 
-async def checked(
+async def validated_plan(
     services: Services, plan: Plan, request: wire.ScheduleRequest, schedule_id: str, now_ms: int
 ) -> Plan:
     """Validates the plan and returns its canonical form. Raises ProblemError."""
@@ -104,22 +104,24 @@ class UpcomingRuns(NamedTuple):
         """Returns the next `count` occurrences after `after_ms`, and whether the schedule ends with
         them."""
         planner, now_ms = self.services.planner, self.services.clock.now_ms()
-        left = self.left
-        if left and after_ms > now_ms:
+        remaining = self.left
+        if remaining and after_ms > now_ms:
             before, _ = await planner.nominals(
-                self.plan, self.schedule_id, now_ms + 1, after_ms + 1, left
+                self.plan, self.schedule_id, now_ms + 1, after_ms + 1, remaining
             )
-            left -= len(before)
-        if left == 0 and after_ms >= now_ms:
+            remaining -= len(before)
+        if remaining == 0 and after_ms >= now_ms:
             return [], True
-        found, is_all = await planner.preview(self.plan, self.schedule_id, after_ms, count, omitted)
-        if left is None:
-            return found, is_all
+        found, is_complete = await planner.preview(
+            self.plan, self.schedule_id, after_ms, count, omitted
+        )
+        if remaining is None:
+            return found, is_complete
         runs = [n for n, each in enumerate(found, 1) if _is_run(each) and each.nominal_ms > now_ms]
-        if len(runs) < left:
-            return found, is_all
-        past = sum(each.nominal_ms <= now_ms for each in found)
-        return found[: runs[left - 1] if left else past], True
+        if len(runs) < remaining:
+            return found, is_complete
+        past_count = sum(each.nominal_ms <= now_ms for each in found)
+        return found[: runs[remaining - 1] if remaining else past_count], True
 
 
 def _is_run(each: Occurrence | Omitted) -> bool:
@@ -130,11 +132,11 @@ def _remaining_executions(max_executions: int, executions: int) -> int | None:
     return max(max_executions - executions, 0) if max_executions else None
 
 
-async def _next(
-    coming: UpcomingRuns, after_ms: int, count: int, omitted: bool, *, exists: bool
+async def _forecast(
+    upcoming: UpcomingRuns, after_ms: int, count: int, omitted: bool, *, exists: bool
 ) -> wire.Forecast:
-    found, complete = await coming.after(after_ms, count, omitted)
-    plan, schedule_id = coming.plan, coming.schedule_id
+    found, complete = await upcoming.after(after_ms, count, omitted)
+    plan, schedule_id = upcoming.plan, upcoming.schedule_id
     return wire.Forecast(
         schedule_id=without_tenant(schedule_id) if exists else None,
         timezone=plan.timezone,
@@ -149,18 +151,18 @@ async def _next(
     "POST",
     "/v1/schedules/{schedule_id}/diff",
     "Show what a change would do to the next runs",
-    need=CONTENTS,
+    need=READ_QUEUE_PAYLOADS,
     body=wire.ScheduleRequest,
     decodes=False,
-    changes=True,
+    is_partial_update=True,
     body_optional=False,
 )
 async def diff_schedule(call: Call[None, DiffQuery]) -> wire.ScheduleDiff:
     """The body is the same as for PATCH: the fields to change, with null for fields to remove."""
     services = call.services
     view = find(services, call.path("schedule_id"))
-    kind = call.request.headers.get("Content-Type")
-    fields = await _decode_fields.read(call.raw, kind, call.services.clock)
+    content_type = call.request.headers.get("Content-Type")
+    fields = await _decode_fields.read(call.raw, content_type, call.services.clock)
     command = await command_for(services, changed_request(services, view, fields), view.id, view)
     return await _diff(call, view, command)
 
@@ -171,25 +173,25 @@ async def _diff(
     services, query, plan = call.services, call.query, command.plan
     assert plan is not None
     after_ms = _after_ms(services, query.after)
-    old_left, new_left = (
+    old_remaining, new_remaining = (
         _remaining_executions(each.max_executions, view.executions) for each in (view, command)
     )
-    old_runs = UpcomingRuns(services, view.plan, view.id, old_left)
-    new_runs = UpcomingRuns(services, plan, view.id, new_left)
-    before, is_old_all = await old_runs.after(after_ms, query.count)
-    after, is_new_all = await new_runs.after(after_ms, query.count)
-    until_ms = _compared_until_ms((before, is_old_all), (after, is_new_all))
+    old_runs = UpcomingRuns(services, view.plan, view.id, old_remaining)
+    new_runs = UpcomingRuns(services, plan, view.id, new_remaining)
+    before, is_old_complete = await old_runs.after(after_ms, query.count)
+    after, is_new_complete = await new_runs.after(after_ms, query.count)
+    until_ms = _compared_until_ms((before, is_old_complete), (after, is_new_complete))
     old = {each.nominal_ms for each in before}
     new = {each.nominal_ms for each in after}
     added = [o for o in after if o.nominal_ms not in old and o.nominal_ms <= until_ms]
     removed = [o for o in before if o.nominal_ms not in new and o.nominal_ms <= until_ms]
-    was = definition_of(view)
+    old_definition = definition_of(view)
     await asyncio.sleep(0)  # Each definition may list tens of thousands of times.
-    becomes = definition_of(command)
+    new_definition = definition_of(command)
     await asyncio.sleep(0)
     return wire.ScheduleDiff(
         schedule_id=without_tenant(view.id),
-        changes=field_changes(was, becomes),
+        changes=field_changes(old_definition, new_definition),
         explanation_before=explanation(view.plan, view.id),
         explanation_after=explanation(plan, view.id),
         before=[occurrence_answer(each, view.plan.timezone) for each in before],
@@ -204,7 +206,7 @@ def _compared_until_ms(*parts: tuple[list[Occurrence | Omitted], bool]) -> int:
     """Returns the time up to which lists of occurrences can be compared: the earliest end of a
     truncated list, or the last occurrence if none is truncated.
     """
-    ends = [found[-1].nominal_ms for found, is_all in parts if found and not is_all]
+    ends = [found[-1].nominal_ms for found, is_complete in parts if found and not is_complete]
     if ends:
         return min(ends)
     return max((found[-1].nominal_ms for found, _ in parts if found), default=0)
@@ -214,24 +216,24 @@ def _after_ms(services: Services, after: datetime | None) -> int:
     return services.clock.now_ms() if after is None else max(instant_ms(after, "/after"), 0)
 
 
-def occurrence_answer(found: Occurrence | Omitted, timezone: str) -> wire.Occurrence:
-    if isinstance(found, Omitted):
-        note = wire.Note(found.reason, found.text)
+def occurrence_answer(occurrence: Occurrence | Omitted, timezone: str) -> wire.Occurrence:
+    if isinstance(occurrence, Omitted):
+        note = wire.Note(occurrence.reason, occurrence.text)
         return wire.Occurrence(
-            utc=timestamp_text(found.nominal_ms),
-            local=local_text(found.nominal_ms, timezone),
-            nominal_at=time_field(found.nominal_ms),
+            utc=timestamp_text(occurrence.nominal_ms),
+            local=local_text(occurrence.nominal_ms, timezone),
+            nominal_at=time_field(occurrence.nominal_ms),
             runs=False,
-            reason=found.reason,
-            note=found.text,
+            reason=occurrence.reason,
+            note=occurrence.text,
             notes=[note],
         )
     return wire.Occurrence(
-        utc=timestamp_text(found.fire_ms),
-        local=local_text(found.fire_ms, timezone),
-        nominal_at=time_field(found.nominal_ms),
+        utc=timestamp_text(occurrence.fire_ms),
+        local=local_text(occurrence.fire_ms, timezone),
+        nominal_at=time_field(occurrence.nominal_ms),
         runs=True,
         reason=None,
-        note="; ".join(note.text for note in found.notes) or None,
-        notes=[wire.Note(note.code, note.text) for note in found.notes],
+        note="; ".join(note.text for note in occurrence.notes) or None,
+        notes=[wire.Note(note.code, note.text) for note in occurrence.notes],
     )

@@ -14,7 +14,7 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.http.request_body_decoding import decode_any_numbers, encode_json
 from cluster.api.job_rendering import NULL, retry_answer, seconds_or_none, time_field, time_text
 from cluster.api.schedules.callback_and_lock_conversion import (
-    NEEDS_NOTHING,
+    EMPTY_NEEDS_FIELDS,
     callback_answer,
     keep_runs_of,
     links_of,
@@ -42,17 +42,17 @@ def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
     plan, spec = view.plan, view.spec
     assert plan is not None  # Only commands in old logs have no plan.
     on_success, on_failure, needs = links_of(view)
-    flat = _trigger(plan.triggers[0]) if len(plan.triggers) == 1 else NO_TRIGGER
+    single_trigger = _trigger(plan.triggers[0]) if len(plan.triggers) == 1 else NO_TRIGGER
     payload, workflow = msgspec.Raw(view.payload) if view.payload else NULL, workflow_of(view)
     template = workflow.template if workflow is not None else ""
     version = workflow.template_version if workflow is not None else ""
     return wire.ScheduleDefinition(
         name=spec.name,
-        schedule=flat.schedule,
-        every_seconds=flat.every_seconds,
-        anchor=flat.anchor,
-        at=flat.at,
-        any_of=[_trigger(each) for each in plan.triggers] if flat is NO_TRIGGER else None,
+        schedule=single_trigger.schedule,
+        every_seconds=single_trigger.every_seconds,
+        anchor=single_trigger.anchor,
+        at=single_trigger.at,
+        any_of=[_trigger(each) for each in plan.triggers] if single_trigger is NO_TRIGGER else None,
         except_=[_trigger(each) for each in plan.unless] or None,
         timezone=plan.timezone,
         dst=_dst(plan),
@@ -78,7 +78,7 @@ def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
         queue_timeout_seconds=seconds_or_none(view.queue_timeout_ms),
         total_timeout_seconds=seconds_or_none(view.total_timeout_ms),
         tags=list(split_tags(spec)[0]),
-        **{**NEEDS_NOTHING, **needs_answer(needs)},
+        **{**EMPTY_NEEDS_FIELDS, **needs_answer(needs)},
         on_success=callback_answer(on_success),
         on_failure=callback_answer(on_failure),
         workflow=payload if workflow is not None and not template else None,
@@ -150,7 +150,7 @@ def _span(span: Span) -> Any:
     return wire.WindowAnswer(from_=timestamp_text(span.from_ms), to=timestamp_text(span.until_ms))
 
 
-def waiting(view: ScheduleView) -> int:
+def count_waiting_runs(view: ScheduleView) -> int:
     """Counts the occurrences and manual runs that wait for a run to end, excluding backfills."""
     return view.late + view.buffered + view.manual
 
@@ -169,11 +169,11 @@ def explanation(plan: Plan, schedule_id: str) -> str:
 def full_definition(view: ScheduleView) -> bytes:
     """Returns the definition as JSON, with tenant prefixes and with payloads in their stored,
     possibly encrypted, form."""
-    principal = PRINCIPAL.set(ANYBODY)
+    token = PRINCIPAL.set(ANYBODY)
     try:
         return b'{"id":%b,%b' % (encode_json(view.id), encode_json(definition_of(view))[1:])
     finally:
-        PRINCIPAL.reset(principal)
+        PRINCIPAL.reset(token)
 
 
 def schedule_answer(view: ScheduleView) -> wire.ScheduleView:
@@ -202,7 +202,7 @@ def _fields(view: ScheduleView) -> dict[str, Any]:
         "skipped_count": view.skipped_count,
         "running": len(view.running),
         "running_jobs": [str(job_id) for job_id in view.running[-RUNNING_SHOWN_MAX:]],
-        "buffered": waiting(view),
+        "buffered": count_waiting_runs(view),
         "recent": [
             wire.Outcome(
                 str(each.job_id),

@@ -46,7 +46,7 @@ def plan_of(request: wire.ScheduleRequest, now_ms: int) -> Plan:
     return Plan(
         triggers=triggers,
         unless=tuple(
-            _trigger(each, f"/except/{place}", anchor_ms) for place, each in enumerate(unless)
+            _trigger(each, f"/except/{index}", anchor_ms) for index, each in enumerate(unless)
         ),
         timezone=request.timezone,
         gap=dst.gap,
@@ -72,21 +72,21 @@ def _triggers(request: wire.ScheduleRequest, anchor_ms: int) -> tuple[Trigger, .
         flat = TriggerRequest(request.schedule, request.every_seconds, request.anchor, request.at)
         return (_trigger(flat, "", anchor_ms),)
     return tuple(
-        _trigger(each, f"/any_of/{place}", anchor_ms) for place, each in enumerate(request.any_of)
+        _trigger(each, f"/any_of/{index}", anchor_ms) for index, each in enumerate(request.any_of)
     )
 
 
-def _trigger(request: TriggerRequest, place: str, anchor_ms: int) -> Trigger:
+def _trigger(request: TriggerRequest, pointer: str, anchor_ms: int) -> Trigger:
     if request.schedule is not None:
         return Trigger(cron=request.schedule)
     if request.every_seconds is not None:
         if request.anchor is not None:
-            anchor_ms = timestamp_ms(request.anchor, f"{place}/anchor")
+            anchor_ms = timestamp_ms(request.anchor, f"{pointer}/anchor")
         return Trigger(every_ms=to_ms(request.every_seconds), anchor_ms=anchor_ms)
     times = [round(time.timestamp() * 1000) for time in request.at or ()]
     if times and not 0 <= min(times) <= max(times) < INSTANT_MS_END:
         for n, time in enumerate(request.at or ()):
-            timestamp_ms(time, f"{place}/at/{n}")  # Raises an error that names the bad item.
+            timestamp_ms(time, f"{pointer}/at/{n}")  # Raises an error that names the bad item.
     return Trigger(at_ms=tuple(sorted(set(times))))
 
 
@@ -121,16 +121,16 @@ def _windows(request: wire.ScheduleRequest) -> tuple[Window, ...]:
     return tuple(_window(each, f"/windows/{n}") for n, each in enumerate(request.windows))
 
 
-def _window(request: WindowRequest | BlackoutRequest, place: str) -> Window:
-    start_s = _time_of_day_s(request.from_, f"{place}/from")
-    end_s = _time_of_day_s(request.to, f"{place}/to")
+def _window(request: WindowRequest | BlackoutRequest, pointer: str) -> Window:
+    start_s = _time_of_day_s(request.from_, f"{pointer}/from")
+    end_s = _time_of_day_s(request.to, f"{pointer}/to")
     if start_s == DAY_S:
         raise validation_error(
-            f"{place}/from", "a period cannot start at 24:00: write 00:00 for the start of a day"
+            f"{pointer}/from", "a period cannot start at 24:00: write 00:00 for the start of a day"
         )
     if start_s == end_s:
         raise validation_error(
-            f"{place}/to",
+            f"{pointer}/to",
             f"the window from {request.from_} to {request.to} is empty: write 00:00 to "
             "24:00 for the whole day",
         )
@@ -152,25 +152,25 @@ def _blackouts(
     spans: list[Span] = []
     windows: list[Window] = []
     for number, request in enumerate(requests):
-        place = f"/blackouts/{number}"
+        pointer = f"/blackouts/{number}"
         if is_time_of_day(request.from_):
-            windows.append(_window(request, place))
+            windows.append(_window(request, pointer))
         else:
-            spans.append(_span(request, place))
+            spans.append(_span(request, pointer))
     return tuple(spans), tuple(windows)
 
 
-def _span(request: BlackoutRequest, place: str) -> Span:
+def _span(request: BlackoutRequest, pointer: str) -> Span:
     if request.weekdays is not None:
         raise validation_error(
-            f"{place}/weekdays",
+            f"{pointer}/weekdays",
             "only a blackout by time of day can have weekdays: leave them out, or give times "
             "such as 12:00",
         )
-    from_ms = _parsed_ms(request.from_, f"{place}/from")
-    until_ms = _parsed_ms(request.to, f"{place}/to")
+    from_ms = _parsed_ms(request.from_, f"{pointer}/from")
+    until_ms = _parsed_ms(request.to, f"{pointer}/to")
     if until_ms <= from_ms:
-        raise validation_error(f"{place}/to", "`to` must come after `from`")
+        raise validation_error(f"{pointer}/to", "`to` must come after `from`")
     return Span(from_ms, until_ms)
 
 
@@ -192,11 +192,11 @@ def refuse_past_times(plan: Plan, request: wire.ScheduleRequest, now_ms: int) ->
     if any(trigger.at_ms and trigger.at_ms[0] <= now_ms for trigger in plan.triggers):
         lists = [("", request.at)]
         lists += [(f"/any_of/{n}", each.at) for n, each in enumerate(request.any_of or ())]
-        for place, times in lists:
+        for pointer, times in lists:
             for number, time in enumerate(times or ()):
                 if _epoch_ms(time) <= now_ms:
                     raise validation_error(
-                        f"{place}/at/{number}",
+                        f"{pointer}/at/{number}",
                         "this time has passed, so the schedule would never fire at it: give a "
                         "future time",
                     )
@@ -222,10 +222,10 @@ def adopt_anchors(plan: Plan, request: wire.ScheduleRequest, stored: Plan) -> Pl
         return plan
     if len(stored.triggers) != len(triggers):
         return plan
-    for place, (each, old) in enumerate(zip(requests, stored.triggers, strict=True)):
-        is_free = each.every_seconds is not None and each.anchor is None
-        if is_free and old.every_ms == triggers[place].every_ms:
-            triggers[place] = old
+    for index, (each, old) in enumerate(zip(requests, stored.triggers, strict=True)):
+        has_no_anchor = each.every_seconds is not None and each.anchor is None
+        if has_no_anchor and old.every_ms == triggers[index].every_ms:
+            triggers[index] = old
     return replace(plan, triggers=tuple(triggers))
 
 
@@ -242,14 +242,14 @@ def has_hashed_fields(plan: Plan) -> bool:
     return any("h" in trigger.cron.lower() for trigger in (*plan.triggers, *plan.unless))
 
 
-OF_JOBS = tuple(
+SHARED_JOB_FIELDS = tuple(
     set(wire.ScheduleRequest.__struct_fields__) & {*JobRequest.__struct_fields__} - {"timezone"}
 )
 
 
 def schedule_request(request: JobRequest) -> wire.ScheduleRequest:
     """Converts a job request that has a `schedule` field into a schedule request."""
-    fields: dict[str, Any] = {name: getattr(request, name) for name in OF_JOBS}
+    fields: dict[str, Any] = {name: getattr(request, name) for name in SHARED_JOB_FIELDS}
     timezone = "UTC" if request.timezone is None else request.timezone
     return wire.ScheduleRequest(timezone=timezone, **fields)
 
@@ -257,7 +257,7 @@ def schedule_request(request: JobRequest) -> wire.ScheduleRequest:
 def timing_problem(error: TimingError, request: wire.ScheduleRequest) -> ProblemError:
     """Converts a timing error into an error that points to the request's field. The planner reports
     a single trigger as top-level fields, even if the request put it into `any_of`."""
-    field, alone = error.field, request.any_of is not None and len(request.any_of) == 1
-    if alone and field.split("/")[1] in ("schedule", "every_seconds", "at"):
+    field, has_single_trigger = error.field, request.any_of is not None and len(request.any_of) == 1
+    if has_single_trigger and field.split("/")[1] in ("schedule", "every_seconds", "at"):
         field = f"/any_of/0{field}"
     return validation_error(field, str(error))

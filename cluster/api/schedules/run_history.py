@@ -27,7 +27,7 @@ from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.query_parameters import RunsQuery, TimelineQuery
 from cluster.history import PastEvent
 from cluster.machine import views
-from cluster.machine.schedules.recent_history import LAUNCHES, OMISSIONS
+from cluster.machine.schedules.recent_history import LAUNCH_KINDS, NOT_RUN_KINDS
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.views import JobView
 from cluster.schedule_timing_types import TIME_MS_MAX
@@ -85,12 +85,12 @@ async def runs_of(
     state = services.raft.state
     # Read the state before and after the history, so that a run that finishes in between is not
     # missed.
-    asked = state, schedule_id, nominal_ms, before_id, limit
-    found = {view.id: view for view in views.schedule_runs(*asked)}
+    arguments = state, schedule_id, nominal_ms, before_id, limit
+    found = {view.id: view for view in views.schedule_runs(*arguments)}
     rows = await services.history.runs(schedule_id, nominal_ms, before_id or None, limit)
     found |= {row.job_id: finished_view(row) for row in rows}
-    found |= {view.id: view for view in views.schedule_runs(*asked)}
-    found |= {view.id: view for view in _workflow_runs(services, *asked[1:])}
+    found |= {view.id: view for view in views.schedule_runs(*arguments)}
+    found |= {view.id: view for view in _workflow_runs(services, *arguments[1:])}
     return [found[job_id] for job_id in sorted(found, reverse=True)[:limit]]
 
 
@@ -126,7 +126,7 @@ def _require_known(services: Services, schedule_id: str, found: object) -> None:
     "/v1/schedules/{schedule_id}/runs",
     "List the jobs of a schedule, newest first",
     need=READ_QUEUE,
-    past=True,
+    reads_history=True,
     problems=("history_unavailable",),
 )
 async def list_runs(call: Call[None, RunsQuery]) -> wire.RunsPage:
@@ -138,11 +138,11 @@ async def list_runs(call: Call[None, RunsQuery]) -> wire.RunsPage:
     before_id = decode_cursor(query.cursor)
     found = await runs_of(services, schedule_id, nominal_ms, before_id, query.limit + 1)
     _require_known(services, schedule_id, found)
-    shown = found[: count_fitting_page(found[: query.limit])]
-    more = len(found) > len(shown)
+    page_runs = found[: count_fitting_page(found[: query.limit])]
+    more = len(found) > len(page_runs)
     return wire.RunsPage(
-        [job_response(services, view) for view in shown],
-        encode_cursor(shown[-1].id) if more else None,
+        [job_response(services, view) for view in page_runs],
+        encode_cursor(page_runs[-1].id) if more else None,
     )
 
 
@@ -186,33 +186,33 @@ class TimelineEntry(NamedTuple):
     "/v1/schedules/{schedule_id}/timeline",
     "Show a schedule's timeline, newest first",
     need=READ_QUEUE,
-    past=True,
+    reads_history=True,
     problems=("history_unavailable",),
 )
 async def schedule_timeline(call: Call[None, TimelineQuery]) -> wire.ScheduleTimeline:
     """Lists the started runs, and every skipped occurrence with its reason."""
     services, limit, schedule_id = call.services, call.query.limit, call.path("schedule_id")
-    place = TimelineCursor.read(call.query.cursor)
-    events = await services.history.schedule_events(schedule_id, place.seq or None, limit + 1)
-    runs = await runs_of(services, schedule_id, None, place.job_id, limit + 1)
+    position = TimelineCursor.read(call.query.cursor)
+    events = await services.history.schedule_events(schedule_id, position.seq or None, limit + 1)
+    runs = await runs_of(services, schedule_id, None, position.job_id, limit + 1)
     view = views.schedule(services.raft.state, schedule_id)
     resource = "job" if view is None or view.workflow is None else "workflow"
     entries = [_of_event(event) for event in events] + [_of_run(run, resource) for run in runs]
     if not events and not call.query.cursor and view is not None:
         # A node that joined recently has no history yet.
-        entries += [_of_ring(event) for event in view.events]
+        entries += [_of_recent_event(event) for event in view.events]
     _require_known(services, schedule_id, entries)
     entries.sort(key=lambda each: (each.at_ms, each.seq, each.job_id), reverse=True)
-    shown = entries[:limit]
-    behind = TimelineCursor(
-        min((each.seq for each in shown if each.seq), default=place.seq),
-        min((each.job_id for each in shown if each.job_id), default=place.job_id),
+    page_entries = entries[:limit]
+    next_position = TimelineCursor(
+        min((each.seq for each in page_entries if each.seq), default=position.seq),
+        min((each.job_id for each in page_entries if each.job_id), default=position.job_id),
     )
     more = len(entries) > limit
-    return wire.ScheduleTimeline(_folded(shown), behind.cursor if more else None)
+    return wire.ScheduleTimeline(_merge_skips(page_entries), next_position.cursor if more else None)
 
 
-def _folded(entries: list[TimelineEntry]) -> list[wire.ScheduleEvent]:
+def _merge_skips(entries: list[TimelineEntry]) -> list[wire.ScheduleEvent]:
     """Merges consecutive skips with the same reason into one entry with a count. The list is newest
     first, so older entries are merged into the newer one."""
     folded: list[wire.ScheduleEvent] = []
@@ -220,7 +220,7 @@ def _folded(entries: list[TimelineEntry]) -> list[wire.ScheduleEvent]:
         newer = folded[-1] if folded else None
         if (
             newer is not None
-            and event.kind in OMISSIONS
+            and event.kind in NOT_RUN_KINDS
             and (newer.kind, newer.reason) == (event.kind, event.reason)
         ):
             folded[-1] = replace(
@@ -238,7 +238,7 @@ def _of_event(event: PastEvent) -> TimelineEntry:
     return TimelineEntry(event.at_ms, _answer(event), event.seq, 0)
 
 
-def _of_ring(event: ScheduleEvent) -> TimelineEntry:
+def _of_recent_event(event: ScheduleEvent) -> TimelineEntry:
     return TimelineEntry(event.at_ms, _answer(event), 0, 0)
 
 
@@ -266,7 +266,7 @@ def _answer(event: PastEvent | ScheduleEvent) -> wire.ScheduleEvent:
 def _text(event: PastEvent | ScheduleEvent) -> str:
     """Describes an event for people, such as `left out: another run was still active`."""
     what = KINDS.get(event.kind, event.kind)
-    if event.kind in LAUNCHES:
+    if event.kind in LAUNCH_KINDS:
         return f"{what}: job {event.job_id}"
     why = REASONS.get(event.reason, event.reason)
     return f"{what}: {why}" if why else what

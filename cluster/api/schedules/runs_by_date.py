@@ -25,7 +25,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import finished_view
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.schedules.create_and_update import unknown_schedule
-from cluster.api.schedules.date_conversion import number_of
+from cluster.api.schedules.date_conversion import day_number
 from cluster.api.schedules.render import timestamp_text
 from cluster.api.schedules.request_to_plan import timestamp_ms
 from cluster.machine import views
@@ -93,30 +93,34 @@ def match_occurrences(runs: Sequence[RunRecord], starts: dict[int, int], timezon
         if is_triggered(run):
             triggered.append(run)
             continue
-        at = run.nominal_ms if run.nominal_ms in starts else 0
-        if nominals and not at:
-            at = nominals[_occurrence_index(run, times)]
-        group, kept, count = groups.get(at, []), [], run.count
+        nominal_ms = run.nominal_ms if run.nominal_ms in starts else 0
+        if nominals and not nominal_ms:
+            nominal_ms = nominals[_occurrence_index(run, times)]
+        group, kept, count = groups.get(nominal_ms, []), [], run.count
         for earlier in group:
             if is_current(run) or _overlap(earlier, run):
                 count += earlier.count
             else:
                 kept.append(earlier)
-        groups[at] = [*kept, replace(run, count=count)]
+        groups[nominal_ms] = [*kept, replace(run, count=count)]
 
-    counted = [run for group in groups.values() for run in group]
-    outdated = [run for run in counted if not is_current(run)]
-    covers_date = _fill(outdated, DAY_MS)
+    current_runs = [run for group in groups.values() for run in group]
+    outdated = [run for run in current_runs if not is_current(run)]
+    covers_date = _covers(outdated, DAY_MS)
     by_occurrence = {}
-    for at, start_ms in starts.items():
-        group = groups.get(at, [])
-        if any(not run.start_ms for run in group) or _fill(group, _length(start_ms, at)):
-            by_occurrence[at] = group
-        elif around := [r for r in outdated if 0 < r.start_ms <= start_ms and at <= r.nominal_ms]:
-            by_occurrence[at] = group + around
+    for nominal_ms, start_ms in starts.items():
+        group = groups.get(nominal_ms, [])
+        if any(not run.start_ms for run in group) or _covers(
+            group, _interval_length_ms(start_ms, nominal_ms)
+        ):
+            by_occurrence[nominal_ms] = group
+        elif covering := [
+            r for r in outdated if 0 < r.start_ms <= start_ms and nominal_ms <= r.nominal_ms
+        ]:
+            by_occurrence[nominal_ms] = group + covering
         elif covers_date:
-            by_occurrence[at] = group + outdated
-    return Matching(sorted(counted + triggered, key=lambda run: run.nominal_ms), by_occurrence)
+            by_occurrence[nominal_ms] = group + outdated
+    return Matching(sorted(current_runs + triggered, key=lambda run: run.nominal_ms), by_occurrence)
 
 
 def _time_of_day(instant_ms: int, timezone: str) -> int:
@@ -130,7 +134,9 @@ def _occurrence_index(run: RunRecord, times: Sequence[int]) -> int:
     nearest occurrence."""
     time, part_ms = _time_of_day(run.nominal_ms, run.timezone), DAY_MS / len(times)
     position = int(time // part_ms)
-    difference_ms = abs(_length(run.start_ms, run.nominal_ms) - part_ms) if run.start_ms else 0
+    difference_ms = (
+        abs(_interval_length_ms(run.start_ms, run.nominal_ms) - part_ms) if run.start_ms else 0
+    )
     if times[position] // part_ms == position and difference_ms < part_ms / 4:
         return position
     after = bisect_left(times, time)
@@ -143,7 +149,7 @@ def _overlap(one: RunRecord, other: RunRecord) -> bool:
     return 0 < one.start_ms < other.nominal_ms and 0 < other.start_ms < one.nominal_ms
 
 
-def _length(start_ms: int, nominal_ms: int) -> int:
+def _interval_length_ms(start_ms: int, nominal_ms: int) -> int:
     """Returns the length of a run's data interval, without whole days that have no run."""
     length_ms = nominal_ms - start_ms
     if length_ms <= DAY_MS + CLOCK_CHANGE_MS:
@@ -151,11 +157,11 @@ def _length(start_ms: int, nominal_ms: int) -> int:
     return (length_ms - CLOCK_CHANGE_MS) % DAY_MS + CLOCK_CHANGE_MS
 
 
-def _fill(runs: Sequence[RunRecord], length_ms: int) -> bool:
+def _covers(runs: Sequence[RunRecord], length_ms: int) -> bool:
     """Returns whether the data intervals of these runs add up to about `length_ms` or more, so that
     no run is missing from that period.
     """
-    lengths = [_length(run.start_ms, run.nominal_ms) for run in runs if run.start_ms]
+    lengths = [_interval_length_ms(run.start_ms, run.nominal_ms) for run in runs if run.start_ms]
     return bool(lengths) and sum(lengths) + min(min(lengths) // 2, CLOCK_CHANGE_MS) >= length_ms
 
 
@@ -163,7 +169,7 @@ def _fill(runs: Sequence[RunRecord], length_ms: int) -> bool:
 
 routes = Routes("schedules")
 
-PAGE = 1_000  # runs that are read from the history at once
+PAGE_RUNS = 1_000  # runs that are read from the history at once
 SCANNED_MAX = 20_000  # A search by status returns a cursor after so many runs.
 MARGIN_MS = 52 * HOUR_MS  # Two runs of one date are at most this far apart, in any two time zones.
 MATCHED_MAX = 1_500  # On a date with more occurrences, a run counts only for its own nominal time.
@@ -219,7 +225,7 @@ def bound_ms(timezone: str, text: str, pointer: str, days_later: int = 0) -> int
         raise validation_error(
             pointer, "this date is too far in the future: use one before the year 9999"
         )
-    return max(zone(timezone).instant_s((number_of(day, pointer) + days_later) * 86_400), 0) * 1000
+    return max(zone(timezone).instant_s((day_number(day, pointer) + days_later) * 86_400), 0) * 1000
 
 
 class Period(NamedTuple):
@@ -231,7 +237,7 @@ class Period(NamedTuple):
     first: str = ""
     last: str = ""
 
-    def has(self, nominal_ms: int, day: str) -> bool:
+    def contains(self, nominal_ms: int, day: str) -> bool:
         is_after = day >= self.first if self.first else nominal_ms >= self.from_ms
         return is_after and (day <= self.last if self.last else nominal_ms < self.until_ms)
 
@@ -258,7 +264,7 @@ async def _latest_runs(
     """Yields the runs before `before_ms` that are not superseded, newest first. If older runs may
     follow a page, it also yields the time down to which it has searched."""
     slices = Slices(services.clock)
-    async for by_date, rest_ms in _pages(services, view, period, before_ms):
+    async for by_date, next_page_ms in _pages(services, view, period, before_ms):
         found: list[RunRecord] = []
         for day, all_runs in by_date.items():
             await slices.step()
@@ -270,11 +276,13 @@ async def _latest_runs(
                     if is_complete
                     else runs
                 )
-            found += (r for r in runs if r.nominal_ms < before_ms and period.has(r.nominal_ms, day))
+            found += (
+                r for r in runs if r.nominal_ms < before_ms and period.contains(r.nominal_ms, day)
+            )
         for run in sorted(found, key=lambda each: each.nominal_ms, reverse=True):
             yield run
-        if rest_ms:
-            yield rest_ms
+        if next_page_ms:
+            yield next_page_ms
 
 
 async def _pages(
@@ -284,13 +292,13 @@ async def _pages(
     is partly in the period comes with its other runs too, because they may supersede."""
     margin_ms = 0 if period.first and not view.keep_runs else MARGIN_MS
     from_ms, until_ms = max(period.from_ms - margin_ms, 0), min(period.until_ms, before_ms)
-    top_ms, slices = min(until_ms + MARGIN_MS, TIME_MS_MAX), Slices(services.clock)
+    page_end_ms, slices = min(until_ms + MARGIN_MS, TIME_MS_MAX), Slices(services.clock)
     if period.last and not view.keep_runs and until_ms == period.until_ms:
-        top_ms = until_ms  # The history has no time zones, so no run lies outside its date.
-    while top_ms > period.from_ms:
-        page, top_ms = await _newest_runs(services, view.id, from_ms, top_ms)
-        if top_ms >= until_ms > from_ms:
-            top_ms = until_ms  # The margin alone fills a page, so it is left out.
+        page_end_ms = until_ms  # The history has no time zones, so no run lies outside its date.
+    while page_end_ms > period.from_ms:
+        page, page_end_ms = await _newest_runs(services, view.id, from_ms, page_end_ms)
+        if page_end_ms >= until_ms > from_ms:
+            page_end_ms = until_ms  # The margin alone fills a page, so it is left out.
             continue
         by_date: dict[str, list[RunRecord]] = {}
         for run in reversed(page):
@@ -299,7 +307,7 @@ async def _pages(
             by_date.setdefault(date_of_run(dated), []).append(dated)
         first, last = period.first, period.last or "9999"
         by_date = {day: runs for day, runs in by_date.items() if first <= day <= last}
-        yield by_date, top_ms if top_ms > period.from_ms else 0
+        yield by_date, page_end_ms if page_end_ms > period.from_ms else 0
 
 
 async def _occurrences(
@@ -344,9 +352,11 @@ async def _not_started(services: Services, view: ScheduleView, day: str) -> list
     }
     planned, _ = await _occurrences(services, view, day, OCCURRENCES_MAX)
     if found <= planned.keys():  # Otherwise, runs of an earlier plan are about to cover the date.
-        has_run = await runs_by_occurrence(services, view, day, day)
-        found.update(at for at in planned if at not in has_run or 0 < view.next_nominal_ms <= at)
-    return sorted(found)[:PAGE]
+        runs_by_nominal = await runs_by_occurrence(services, view, day, day)
+        found.update(
+            at for at in planned if at not in runs_by_nominal or 0 < view.next_nominal_ms <= at
+        )
+    return sorted(found)[:PAGE_RUNS]
 
 
 async def _newest_runs(
@@ -359,8 +369,8 @@ async def _newest_runs(
     if schedule_id not in tables.schedule_workflows.by_id:
         # Read the state before and after the history, so that no run that ends is missed.
         jobs = {job.id: job for job in views.schedule_runs(services.raft.state, schedule_id)}
-        rows = await services.history.runs_by_date(schedule_id, from_ms, until_ms, PAGE)
-        from_ms = rows[-1].nominal_ms if len(rows) == PAGE else from_ms
+        rows = await services.history.runs_by_date(schedule_id, from_ms, until_ms, PAGE_RUNS)
+        from_ms = rows[-1].nominal_ms if len(rows) == PAGE_RUNS else from_ms
         jobs |= {row.job_id: finished_view(row) for row in rows}
         jobs |= {job.id: job for job in views.schedule_runs(services.raft.state, schedule_id)}
         for _, job in sorted(jobs.items()):
@@ -389,7 +399,7 @@ def _of_job(job: views.JobView, count: int) -> RunRecord:
     "/v1/schedules/{schedule_id}/dates",
     "List a schedule's runs by date, newest first",
     need=READ_QUEUE,
-    past=True,
+    reads_history=True,
     problems=("history_unavailable",),
 )
 async def list_dates(call: Call[None, DatesQuery]) -> wire.RunDates:
@@ -419,7 +429,7 @@ async def list_dates(call: Call[None, DatesQuery]) -> wire.RunDates:
         async for run in runs:
             await slices.step()
             if isinstance(run, int):
-                scanned += PAGE
+                scanned += PAGE_RUNS
                 if scanned >= SCANNED_MAX:
                     return replace(answer, items=items, next_cursor=str(run))
             elif query.status in ("", lifecycle.STATUS[run.state]):

@@ -29,7 +29,7 @@ from cluster.api.errors import refusal
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.declared_task_defaults import declared_since
-from cluster.api.jobs.lookup_and_listing import fitting_answers, truncated_text
+from cluster.api.jobs.lookup_and_listing import items_fitting_page, truncated_text
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, RequestKey, propose, request_key
 from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
@@ -37,20 +37,20 @@ from cluster.api.schedules.create_and_update import (
     ETAG,
     IF_MATCH,
     RequestedSchedule,
-    Stored,
+    UpdateResult,
     as_first_stored,
     changed_request,
-    condition_of,
+    checked_version,
     create,
-    draft,
+    draft_command,
     find,
     is_unchanged,
     known,
-    named,
+    precondition_of,
     requested_schedule,
+    require_matching_id,
     resume,
     update,
-    version_asked,
 )
 from cluster.api.schedules.query_parameters import SchedulesQuery
 from cluster.api.schedules.render import (
@@ -126,7 +126,7 @@ async def put(
     under an id derived from the key.
     """
     schedule_id = with_tenant(request.id or (_id_of(key.key) if key.key else ""))
-    if key.key and (known := await _made_before(services, request, schedule_id)):
+    if key.key and (known := await _already_created(services, request, schedule_id)):
         return known, True
     if not schedule_id and (PRINCIPAL.get().tenant or needs_final_id(plan_of(request, 0))):
         schedule_id = with_tenant("k-" + secrets.token_hex(9))
@@ -135,12 +135,12 @@ async def put(
         return created, False
     if created is not Rejected.CONFLICT:
         raise refusal(created)
-    if key.key and (known := await _made_before(services, request, schedule_id)):
+    if key.key and (known := await _already_created(services, request, schedule_id)):
         return known, True  # A concurrent retry has just created it.
     raise refusal(created, "/id") if request.id is not None else refusal(Rejected.KEY_MISMATCH)
 
 
-async def _made_before(
+async def _already_created(
     services: Services, request: wire.ScheduleRequest, schedule_id: str
 ) -> ScheduleView | None:
     """Returns the schedule if it exists and matches this request. Call this before validating
@@ -148,13 +148,15 @@ async def _made_before(
     existing = known(services, schedule_id)
     if existing is None:
         return None
-    command = await draft(
+    command = await draft_command(
         services, requested_schedule(services, request).request, schedule_id, existing
     )
     if not is_unchanged(existing, command) and declared_since(
         services, request, existing.created_ms
     ):
-        command = await draft(services, as_first_stored(request, existing), schedule_id, existing)
+        command = await draft_command(
+            services, as_first_stored(request, existing), schedule_id, existing
+        )
     return existing if is_unchanged(existing, command) else None
 
 
@@ -166,7 +168,7 @@ def _id_of(key: str) -> str:
     "GET", "/v1/schedules", "List schedules in order of id, or those that run next", need=READ_QUEUE
 )
 async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.ScheduleView]:
-    limit, seen = call.query.limit, PRINCIPAL.get().visible_queues
+    limit, visible_queues = call.query.limit, PRINCIPAL.get().visible_queues
     if call.query.order == "next_run":
         if call.query.cursor:
             raise validation_error(
@@ -174,13 +176,13 @@ async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.Schedule
                 "a list of schedules in the order next_run has only one page: use a larger limit "
                 "instead of a cursor",
             )
-        search = views.next_schedules(call.services.raft.state, limit, seen)
+        search = views.next_schedules(call.services.raft.state, limit, visible_queues)
         soonest = await Slices(call.services.clock).run(search)
-        return Page(await fitting_answers(call.services, _answers(call, soonest)), None)
-    found = views.schedules(call.services.raft.state, call.query.cursor, limit + 1, seen)
-    shown = await fitting_answers(call.services, _answers(call, found[:limit]))
-    more = len(shown) < len(found)
-    return Page(shown, found[len(shown) - 1].id if more else None)
+        return Page(await items_fitting_page(call.services, _answers(call, soonest)), None)
+    found = views.schedules(call.services.raft.state, call.query.cursor, limit + 1, visible_queues)
+    items = await items_fitting_page(call.services, _answers(call, found[:limit]))
+    more = len(items) < len(found)
+    return Page(items, found[len(items) - 1].id if more else None)
 
 
 def _answers(
@@ -212,10 +214,10 @@ async def get_schedule(call: Call[None, Query]) -> web.Response:
     "Create a schedule or replace its definition",
     need=SUBMIT_QUEUE,
     answer=wire.ScheduleChange,
-    also=(ExtraResponse(201, wire.ScheduleChange, "The schedule was created"),),
+    other_responses=(ExtraResponse(201, wire.ScheduleChange, "The schedule was created"),),
     headers=(IF_MATCH, IF_NONE_MATCH),
     response_headers=(ETAG,),
-    places={"schedule_id": wire.ScheduleId},
+    path_parameters={"schedule_id": wire.ScheduleId},
     problems=("conflict", "version_mismatch"),
 )
 async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
@@ -226,9 +228,11 @@ async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
         raise validation_error(
             "/id", f"{schedule_id!r:.130} is not a valid schedule id: write {SCHEDULE_ID_RULE}"
         )
-    wanted = requested_schedule(call.services, named(call.body, schedule_id))
-    condition = condition_of(call.request)
-    return _changed(await update(call.services, schedule_id, lambda _: wanted, condition))
+    requested = requested_schedule(call.services, require_matching_id(call.body, schedule_id))
+    condition = precondition_of(call.request)
+    return _change_response(
+        await update(call.services, schedule_id, lambda _: requested, condition)
+    )
 
 
 @routes.add(
@@ -238,7 +242,7 @@ async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
     need=SUBMIT_QUEUE,
     body=wire.ScheduleRequest,
     decodes=False,
-    changes=True,
+    is_partial_update=True,
     answer=wire.ScheduleChange,
     headers=(IF_MATCH,),
     response_headers=(ETAG,),
@@ -248,17 +252,19 @@ async def change_schedule(call: Call[None, Query]) -> web.Response:
     """All fields are optional, and null resets a field to its default. A new `schedule`,
     `every_seconds`, `at` or `any_of` replaces the previous trigger."""
     schedule_id = call.path("schedule_id")
-    kind = call.request.headers.get("Content-Type")
-    fields = await _decode_fields.read(call.raw, kind, call.services.clock)
+    content_type = call.request.headers.get("Content-Type")
+    fields = await _decode_fields.read(call.raw, content_type, call.services.clock)
 
     def build(before: ScheduleView | None) -> RequestedSchedule:
         view = before or find(call.services, schedule_id)
         return changed_request(call.services, view, fields)
 
-    return _changed(await update(call.services, schedule_id, build, condition_of(call.request)))
+    return _change_response(
+        await update(call.services, schedule_id, build, precondition_of(call.request))
+    )
 
 
-def _changed(stored: Stored) -> web.Response:
+def _change_response(stored: UpdateResult) -> web.Response:
     headers = etag(stored.view)
     if stored.outcome == "created":
         headers["Location"] = f"/v1/schedules/{without_tenant(stored.view.id)}"
@@ -278,7 +284,7 @@ def _changed(stored: Stored) -> web.Response:
 )
 async def delete_schedule(call: Call[None, Query]) -> web.Response:
     schedule_id = call.path("schedule_id")
-    version = version_asked(call.services, call.request, schedule_id)
+    version = checked_version(call.services, call.request, schedule_id)
     view = views.schedule(call.services.raft.state, schedule_id)
     level = call.services.raft.feature_level
     undo = await open_undo(call.services, "delete schedule", view is not None)
@@ -299,7 +305,7 @@ async def delete_schedule(call: Call[None, Query]) -> web.Response:
 )
 async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
     schedule_id = call.path("schedule_id")
-    version = version_asked(call.services, call.request, schedule_id)
+    version = checked_version(call.services, call.request, schedule_id)
     note = call.body.note
     if note is None:
         note = find(call.services, schedule_id).note  # empty unless it is paused already
@@ -321,7 +327,7 @@ async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
 async def resume_schedule(call: Call[Empty, Query]) -> web.Response:
     """The response says which occurrences the pause skipped. To run them, backfill that period."""
     services, schedule_id = call.services, call.path("schedule_id")
-    version = version_asked(services, call.request, schedule_id)
+    version = checked_version(services, call.request, schedule_id)
     missed = await resume(services, find(services, schedule_id), version)
     view = find(services, schedule_id)
     return respond(resumed_answer(view, missed), 200, etag(view))

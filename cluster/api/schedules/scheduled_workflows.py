@@ -38,7 +38,7 @@ from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.schedules.commands import ScheduledWorkflow
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.views import ScheduleView
-from cluster.machine.workers.remembered_pools import have_served
+from cluster.machine.workers.remembered_pools import is_or_was_served
 from cluster.machine.workflows.commands import StepPlan
 from quorate.wire.parsing.job_fields import CallbackRequest, RetryRequest
 from quorate.wire.parsing.stored_secret_references import respelled
@@ -58,7 +58,7 @@ SHOWN_OPTIONS: dict[str, Any] = {
     "retry": RetryRequest(),
     "timeout_seconds": NO_SPEC.timeout_ms / 1000,
 }
-LEFT_OUT = {name: getattr(CallbackRequest(), name) for name in STEP_OPTIONS}
+OMITTED_VALUES = {name: getattr(CallbackRequest(), name) for name in STEP_OPTIONS}
 
 
 class ScheduleCommandParts(NamedTuple):
@@ -80,7 +80,9 @@ def with_template_named(services: Services, request: ScheduleRequest) -> Schedul
         content = template_content.content_in(services, row, version_of(row, None))
     except ProblemError:
         return request
-    is_task = find_declaration(services, PRINCIPAL.get().tenant, name) is not None or have_served(
+    is_task = find_declaration(
+        services, PRINCIPAL.get().tenant, name
+    ) is not None or is_or_was_served(
         services.raft.state, with_tenant(request.queue or "default"), name
     )
     if is_task or kind_of(content) != "workflow":
@@ -120,14 +122,14 @@ async def _build(
     except ProblemError as problem:
         problem.pointer = "/workflow" if is_inline else "/parameters"
         raise
-    made = msgspec.Raw(payload) if is_inline else await _filled_template(services, request)
+    definition = msgspec.Raw(payload) if is_inline else await _filled_template(services, request)
     try:
-        workflow = await template_content.read_request(services, "workflow", made)
+        workflow = await template_content.read_request(services, "workflow", definition)
         steps = await _steps_of(services, workflow)
     except ProblemError as problem:
         if not is_inline:
-            place = f" at {problem.pointer}" if problem.pointer else ""
-            detail = f"the workflow of template {request.template}{place}: {problem.detail}"
+            location = f" at {problem.pointer}" if problem.pointer else ""
+            detail = f"the workflow of template {request.template}{location}: {problem.detail}"
             raise ProblemError(problem.code, detail, pointer=pointer) from None
         raise problem.with_pointer_prefix(pointer) from None
     queue = next((step for step in steps if step.has_job), steps[0]).spec.queue
@@ -159,7 +161,9 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
         _check_placeholders(step)
         await slices.step()
     queues = {step.spec.queue for step in steps}
-    if len({*map(tenant_of, queues)}) > 1 and any(map(services.data_keys.sealing, queues)):
+    if len({*map(tenant_of, queues)}) > 1 and any(
+        map(services.data_keys.cipher_for_sealing, queues)
+    ):
         raise validation_error(
             "/steps",
             "some steps are in the queues of an encrypted tenant, and a schedule's definition is "
@@ -181,11 +185,14 @@ def _check_placeholders(step: StepPlan) -> None:
         )
 
 
-def require_known_placeholders(payload: bytes, pointer: str, place: str = "") -> None:
+def require_known_placeholders(payload: bytes, pointer: str, message_prefix: str = "") -> None:
     for found in PLACEHOLDER.finditer(payload):
         if found[1].decode() not in NAMES:
-            known = ", ".join(map(placeholder, NAMES))
-            detail = f"{place}there is no placeholder {found[0].decode():.80}: use one of {known}"
+            known_names = ", ".join(map(placeholder, NAMES))
+            detail = (
+                f"{message_prefix}there is no placeholder {found[0].decode():.80}: use one of "
+                f"{known_names}"
+            )
             raise validation_error(pointer, detail)
 
 
@@ -203,13 +210,13 @@ def _refuse_job_options(request: ScheduleRequest, name: str, queue: str) -> None
         )
 
 
-def _job_options(request: ScheduleRequest, usual: dict[str, Any]) -> Iterator[str]:
+def _job_options(request: ScheduleRequest, defaults: dict[str, Any]) -> Iterator[str]:
     if request.command is not None:
         yield "command"
     if request.payload is not UNSET and bytes(request.payload).strip() != b"null":
         yield "payload"
     for name in STEP_OPTIONS:
-        if getattr(request, name) not in (UNSET, None, usual.get(name)):
+        if getattr(request, name) not in (UNSET, None, defaults.get(name)):
             yield name
 
 
@@ -217,7 +224,7 @@ def without_job_options(request: ScheduleRequest) -> ScheduleRequest:
     """Clears the name, payload and job options of a stored schedule that starts a workflow. They
     only describe that workflow.
     """
-    return replace(request, name=UNSET, payload=UNSET, **LEFT_OUT)
+    return replace(request, name=UNSET, payload=UNSET, **OMITTED_VALUES)
 
 
 # -- templates -------------------------------------------------------------------------------------
@@ -225,17 +232,17 @@ def without_job_options(request: ScheduleRequest) -> ScheduleRequest:
 
 async def _filled_template(services: Services, request: ScheduleRequest) -> Any:
     assert request.template is not None
-    name, wanted = request.template, request.template_version
+    name, requested_version = request.template, request.template_version
     try:
         row = find(services, name)
-        version = version_of(row, wanted)
+        version = version_of(row, requested_version)
     except ProblemError as problem:
         pointer = "/template_version" if problem.pointer else "/template"
         code = "validation" if problem.code == "unknown_template" else problem.code
         raise ProblemError(
             code, f"the schedule cannot use the template {name}: {problem.detail}", pointer=pointer
         ) from None
-    if wanted is None and not row.active:
+    if requested_version is None and not row.active:
         detail = f"template {name} has drafts only: activate one, or give `template_version`"
         raise validation_error("/template", detail)
     content = template_content.content_in(services, row, version)

@@ -20,16 +20,16 @@ POLL_S = 2.0
 
 
 async def _follow(
-    services: Services, checked: dict[str, int], only: Collection[str] | None = None
+    services: Services, input_hashes: dict[str, int], only: Collection[str] | None = None
 ) -> bool:
     """Calls `follow_declarations`, imported lazily so that a node without schedules never loads
     it."""
     from cluster.api.schedules.inherited_task_options import follow_declarations
 
-    return await follow_declarations(services, checked, only)
+    return await follow_declarations(services, input_hashes, only)
 
 
-async def follow_at_once(services: Services, tasks: Collection[str]) -> None:
+async def sync_schedules_now(services: Services, tasks: Collection[str]) -> None:
     """Updates the schedules of these tasks or templates right after a request has changed them. If
     this fails, `DeclarationFollower` finishes the work later."""
     if tasks and len(services.raft.state.tables[ScheduleOmissionTable]):
@@ -43,11 +43,11 @@ class DeclarationFollower(Actor):
     def __init__(self, services: Callable[[], Services]) -> None:
         super().__init__()
         self._services = services
-        self._checked: dict[str, int] = {}
-        self._followed: tuple[int, ...] | None = None
+        self._input_hashes: dict[str, int] = {}
+        self._synced_writes: tuple[int, ...] | None = None
 
     async def on_start(self) -> None:
-        self._checked, self._followed = {}, None
+        self._input_hashes, self._synced_writes = {}, None
         self.tell(None)
 
     async def receive(self, message: Any) -> None:
@@ -55,8 +55,8 @@ class DeclarationFollower(Actor):
         state = services.raft.state
         schedules = state.tables[ScheduleOmissionTable]
         writes = declarations(state).writes, schedules.writes, templates(state).writes
-        if len(schedules) and writes != self._followed:
+        if len(schedules) and writes != self._synced_writes:
             with suppress(NotLeader, OutcomeUnknown, Overloaded):
-                if await _follow(services, self._checked):
-                    self._followed = writes
+                if await _follow(services, self._input_hashes):
+                    self._synced_writes = writes
         self._call_in(POLL_S, self.tell, None)

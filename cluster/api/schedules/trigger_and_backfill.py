@@ -20,8 +20,13 @@ from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import payload_of, priority_of, to_ms
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.schedules.create_and_update import IF_MATCH, find, unknown_schedule, version_asked
-from cluster.api.schedules.render import timestamp_text, waiting
+from cluster.api.schedules.create_and_update import (
+    IF_MATCH,
+    checked_version,
+    find,
+    unknown_schedule,
+)
+from cluster.api.schedules.render import count_waiting_runs, timestamp_text
 from cluster.api.schedules.run_history import REASONS
 from cluster.api.schedules.runs_by_date import (
     bound_ms,
@@ -56,7 +61,7 @@ OVERRIDES = ("payload", "queue", "priority", "max_retries", "timeout_seconds")
     "/v1/schedules/{schedule_id}/trigger",
     "Trigger a run now, outside the schedule's plan",
     need=SUBMIT_QUEUE,
-    once=True,
+    needs_idempotency=True,
     answer=wire.Triggered,
     status=201,
     headers=(IF_MATCH,),
@@ -65,12 +70,12 @@ OVERRIDES = ("payload", "queue", "priority", "max_retries", "timeout_seconds")
 async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Response:
     """Works on paused and ended schedules, too, and does not count as an execution."""
     schedule_id = call.path("schedule_id")
-    version = version_asked(call.services, call.request, schedule_id)
+    version = checked_version(call.services, call.request, schedule_id)
     schedule = find(call.services, schedule_id)
     changes = _changes(call.body, call.services, schedule.payload)
-    wanted = {changes.queue or schedule.spec.queue: 1}
-    admit(call.services, wanted)
-    waiting_before = waiting(schedule)
+    jobs_by_queue = {changes.queue or schedule.spec.queue: 1}
+    admit(call.services, jobs_by_queue)
+    waiting_before = count_waiting_runs(schedule)
     if schedule.workflow is not None and changes != JobChanges():
         name = next(each for each in OVERRIDES if getattr(call.body, each) not in (None, UNSET))
         raise validation_error(
@@ -79,7 +84,7 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
     command = TriggerSchedule(schedule_id, changes, call.body.overlap, version)
     if start_ms := await _interval_start(call.services, schedule, call.services.clock.now_ms()):
         command = TriggerDatedSchedule(**asdict(command), start_ms=start_ms)
-    async with reserve_job_quota(call.services, _jobs_per_run(schedule), wanted):
+    async with reserve_job_quota(call.services, _jobs_per_run(schedule), jobs_by_queue):
         result = await propose(call.services, command)
     assert isinstance(result, Fired)
     if result.job_id:
@@ -89,7 +94,7 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
         started = wire.Triggered(job_id, without_tenant(schedule_id), "started", workflow_id)
         return respond(started, 201, headers)
     view = views.schedule(call.services.raft.state, schedule_id)
-    is_waiting = view is not None and waiting(view) > waiting_before
+    is_waiting = view is not None and count_waiting_runs(view) > waiting_before
     return respond(
         wire.Triggered(None, without_tenant(schedule_id), "buffered" if is_waiting else "skipped"),
         201,
@@ -122,10 +127,10 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
     "/v1/schedules/{schedule_id}/backfill",
     "Backfill a schedule: run the occurrences of a past time range",
     need=SUBMIT_QUEUE,
-    once=lambda body: not body.dry_run,
+    needs_idempotency=lambda body: not body.dry_run,
     answer=wire.Backfill,
     status=201,
-    also=(
+    other_responses=(
         ExtraResponse(
             200, wire.Backfill, "Nothing was started: a dry run, or all runs have succeeded"
         ),
@@ -138,7 +143,7 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
     ends today covers the occurrences so far. A dry run only lists them and returns 200."""
     services, request = call.services, call.body
     schedule_id = call.path("schedule_id")
-    version_asked(services, call.request, schedule_id)
+    checked_version(services, call.request, schedule_id)
     view = find(services, schedule_id)
     max_parallel = _max_parallel(services, view, request)
     planned = await _nominals(services, view, request)
@@ -179,8 +184,10 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
         )  # fmt: skip
     # With a rate, `allow_all` starts each run however many earlier ones are unfinished.
     overlapping = len(nominals) if request.per_minute else CATCHUP_RUNS_MAX
-    at_once = min(len(nominals), max_parallel or (overlapping if overlap == "allow_all" else 1))
-    async with reserve_job_quota(services, at_once * _jobs_per_run(view)):
+    parallel_runs = min(
+        len(nominals), max_parallel or (overlapping if overlap == "allow_all" else 1)
+    )
+    async with reserve_job_quota(services, parallel_runs * _jobs_per_run(view)):
         result = await propose(services, command)
     assert isinstance(result, BackfillStarted)
     answer = replace(answer, backfill_id=result.backfill_id)
@@ -326,8 +333,8 @@ async def stop_backfill(call: Call[None, StopQuery]) -> None:
     schedule_id, number = call.path("schedule_id"), _number_of(call.path("backfill_id"))
     if call.query.cancel_runs:
         require_level(call.services.raft.feature_level, LEVEL_12, "`cancel_runs` needs")
-    kind = CancelBackfill if call.query.cancel_runs else StopBackfill
-    await propose(call.services, kind(schedule_id, number))
+    command_type = CancelBackfill if call.query.cancel_runs else StopBackfill
+    await propose(call.services, command_type(schedule_id, number))
 
 
 def _number_of(text: str) -> int:

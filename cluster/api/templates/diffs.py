@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, tenant_of
 from cluster.actors.services_for_api import Services
-from cluster.api.access.payload_redaction import GIVEN_FIELDS, HIDDEN_FIELDS, hidden_parameter
+from cluster.api.access.payload_redaction import HIDDEN_FIELDS, USER_DATA_FIELDS, redacted_parameter
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_TENANT
@@ -18,12 +18,12 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.http.request_body_decoding import escape
 from cluster.api.templates.lookup import find_own, version_of
-from cluster.api.templates.template_routes import NAMES, ONE
+from cluster.api.templates.template_routes import PATH_PARAMETERS, TEMPLATE_PATH
 from cluster.api.templates.validation_and_filling import (
-    check,
     off_loop,
     read_content,
     stored_template,
+    validate_template,
 )
 from cluster.machine.access import views as access_views
 from cluster.machine.templates import Template, templates
@@ -31,10 +31,10 @@ from quorate.wire import templates as wire
 from quorate.wire.schedules import FieldChange
 from quorate.wire.template_digest import digest_of, floats_to_ints
 
-routes = Routes("templates", NAMES)
+routes = Routes("templates", PATH_PARAMETERS)
 ABSENT = object()
 # Every change repeats its path, so a value below a longer path is reported as one change.
-PLACE_CHARACTERS_MAX = 200
+POINTER_CHARACTERS_MAX = 200
 
 
 class TemplateDiffQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
@@ -45,17 +45,25 @@ class TemplateDiffQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     after: Annotated[str, Meta(max_length=128)] = ""
 
 
-def _changes(before: Any, after: Any, at: str = "") -> Iterator[FieldChange]:
+def _changes(before: Any, after: Any, pointer: str = "") -> Iterator[FieldChange]:
     """Yields one change per differing JSON path. Workflow steps are matched by id, not by
     position."""
-    if isinstance(before, dict) and isinstance(after, dict) and len(at) <= PLACE_CHARACTERS_MAX:
+    if (
+        isinstance(before, dict)
+        and isinstance(after, dict)
+        and len(pointer) <= POINTER_CHARACTERS_MAX
+    ):
         for name in sorted({*before, *after}):
-            place = f"{at}/{escape(name)}"
-            yield from _changes(before.get(name, ABSENT), after.get(name, ABSENT), place)
-    elif len(at) <= PLACE_CHARACTERS_MAX and (old := _by_id(before)) and (new := _by_id(after)):
-        yield from _changes(old, new, at)
+            child_pointer = f"{pointer}/{escape(name)}"
+            yield from _changes(before.get(name, ABSENT), after.get(name, ABSENT), child_pointer)
+    elif (
+        len(pointer) <= POINTER_CHARACTERS_MAX
+        and (old := _by_id(before))
+        and (new := _by_id(after))
+    ):
+        yield from _changes(old, new, pointer)
     elif before is ABSENT or after is ABSENT or before != after:
-        yield FieldChange(at, None if before is ABSENT else before, _or_none(after))
+        yield FieldChange(pointer, None if before is ABSENT else before, _or_none(after))
 
 
 def _or_none(value: Any) -> Any:
@@ -82,37 +90,37 @@ def changes_of(before: bytes | None, after: bytes) -> list[FieldChange]:
 def _hidden_change(change: FieldChange) -> FieldChange:
     """Removes values that end up in payloads from a change. The redaction middleware only hides
     fields by name inside `before` and `after`, and does not read the path."""
-    steps = change.field.split("/")[1:]
-    if steps[0] != "parameters":
-        is_hidden = not (HIDDEN_FIELDS | GIVEN_FIELDS).isdisjoint(steps)
+    segments = change.field.split("/")[1:]
+    if segments[0] != "parameters":
+        is_hidden = not (HIDDEN_FIELDS | USER_DATA_FIELDS).isdisjoint(segments)
         return FieldChange(change.field) if is_hidden else change
-    if len(steps) > 2:
-        is_hidden = hidden_parameter({steps[2]: True})[steps[2]] is None
+    if len(segments) > 2:
+        is_hidden = redacted_parameter({segments[2]: True})[segments[2]] is None
         return FieldChange(change.field) if is_hidden else change
 
     def hide(value: Any) -> Any:
         if value is None:
             return None
-        if len(steps) == 2:
-            return hidden_parameter(value)
-        return {name: hidden_parameter(each) for name, each in value.items()}
+        if len(segments) == 2:
+            return redacted_parameter(value)
+        return {name: redacted_parameter(each) for name, each in value.items()}
 
     return FieldChange(change.field, hide(change.before), hide(change.after))
 
 
-def _before(row: Template) -> int:
+def _previous_version(row: Template) -> int:
     """Returns the number of the previously active version."""
     numbers = [each.number for each in row.activations if each.number != row.active]
     return next((number for number in reversed(numbers) if row.version(number)), row.active)
 
 
 @routes.add(
-    "GET", f"{ONE}/diff", "Compare two versions of a template", need=READ_TENANT,
+    "GET", f"{TEMPLATE_PATH}/diff", "Compare two versions of a template", need=READ_TENANT,
 )  # fmt: skip
 async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDiff:
     services, row = call.services, find_own(call.services, call.path("name"))
     after = version_of(row, call.query.after)
-    before = version_of(row, call.query.before or str(_before(row) or after.number))
+    before = version_of(row, call.query.before or str(_previous_version(row) or after.number))
     texts = [decrypt_payload(services, each.content) for each in (before, after)]
     changes = await off_loop(sum(map(len, texts)), changes_of, *texts)
     return wire.TemplateDiff(
@@ -121,23 +129,23 @@ async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDif
 
 
 @routes.add(
-    "POST", f"{ONE}/plan", "Show what storing a template would change", need=READ_TENANT,
+    "POST", f"{TEMPLATE_PATH}/plan", "Show what storing a template would change", need=READ_TENANT,
     body_optional=False,
 )  # fmt: skip
 async def plan_template(call: Call[wire.TemplateContent, Query]) -> wire.TemplateDiff:
     """The template is validated as it would be when stored."""
     services, name = call.services, call.path("name")
     content = await off_loop(len(call.raw), stored_template, call.body)
-    await check(services, read_content(content))
+    await validate_template(services, read_content(content))
     digest = await off_loop(len(content), digest_of, content)
     row = templates(services.raft.state).find(with_tenant(name)) or Template(with_tenant(name))
     active = row.version(row.active)
     if active is not None and active.digest == digest:
         return wire.TemplateDiff(name, active.number, active.number, active.number)
     before = None if active is None else decrypt_payload(services, active.content)
-    known = next((each.number for each in row.versions if each.digest == digest), 0)
+    stored_number = next((each.number for each in row.versions if each.digest == digest), 0)
     changes = await off_loop(len(before or b"") + len(content), changes_of, before, content)
-    return wire.TemplateDiff(name, row.active, known, row.active, changes)
+    return wire.TemplateDiff(name, row.active, stored_number, row.active, changes)
 
 
 @routes.add(
@@ -146,28 +154,29 @@ async def plan_template(call: Call[wire.TemplateContent, Query]) -> wire.Templat
 )  # fmt: skip
 async def compare_templates(call: Call[wire.CompareRequest, Query]) -> wire.ComparedTemplates:
     """Compares digests, so one small request covers all templates of a folder or an application."""
-    wanted = call.body
+    request = call.body
     table = templates(call.services.raft.state)
-    differ = [
+    differing = [
         name
-        for name, digest in wanted.digests.items()
-        if _digest(table.find(with_tenant(name)), wanted.source) != digest
+        for name, digest in request.digests.items()
+        if _digest(table.find(with_tenant(name)), request.source) != digest
     ]
-    others = [
+    only_stored = [
         name
         for row in _own_rows(call.services)
-        if (name := without_tenant(row.name)) not in wanted.digests and _is_of(row, wanted.source)
+        if (name := without_tenant(row.name)) not in request.digests
+        and _is_from_source(row, request.source)
     ]
-    return wire.ComparedTemplates(differ, others)
+    return wire.ComparedTemplates(differing, only_stored)
 
 
 def _digest(row: Template | None, source: str | None) -> str:
     number = 0 if row is None else row.active if source is None else row.tags.get(source, 0)
-    found = None if row is None else row.version(number)
-    return "" if found is None else found.digest
+    version = None if row is None else row.version(number)
+    return "" if version is None else version.digest
 
 
-def _is_of(row: Template, source: str | None) -> bool:
+def _is_from_source(row: Template, source: str | None) -> bool:
     """Returns whether the template comes from this source. None means a folder, which excludes
     templates that applications declare."""
     if source is not None:
@@ -180,5 +189,5 @@ def _own_rows(services: Services) -> list[Template]:
     templates although it can see them."""
     state, principal = services.raft.state, PRINCIPAL.get()
     rows = templates(state).page(principal.prefix, "", wire.COMPARED_MAX)
-    others = set[str]() if principal.tenant else access_views.tenants(state) - {NO_TENANT}
-    return [row for row in rows if tenant_of(row.name) not in others]
+    other_tenants = set[str]() if principal.tenant else access_views.tenants(state) - {NO_TENANT}
+    return [row for row in rows if tenant_of(row.name) not in other_tenants]

@@ -12,12 +12,17 @@ import msgspec
 from msgspec import UNSET
 
 from cluster.actors.payloads.tenant_key_cache import TenantsMixed, tenant_of
-from cluster.actors.proposals.audit_context import one_entry
+from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import only_own, queue_problem, queue_scoped_key, unique_key_of
+from cluster.api.access.queue_scope import (
+    queue_problem,
+    queue_scoped_key,
+    restrict_to_visible,
+    unique_key_of,
+)
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, refusal
@@ -26,7 +31,7 @@ from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
-from cluster.api.jobs.lookup_and_listing import kinds_of, live_ids
+from cluster.api.jobs.lookup_and_listing import live_ids, matching_specs
 from cluster.api.jobs.request_to_job_groups import PRIORITIES, check_payload, single_job_group
 from cluster.api.jobs.unique_key_format import key_without_task, stored_key
 from cluster.api.jobs.write_route_helpers import propose
@@ -37,7 +42,7 @@ from cluster.api.schedules.render import definition_of
 from cluster.api.templates.validation_and_filling import (
     check_expanded_size,
     content_in,
-    decoded,
+    decode_request,
     filled_request,
     tag_of,
 )
@@ -51,7 +56,7 @@ from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.machine.views import JobFilter, ScheduleView
-from cluster.machine.workers.job_requirements import PARTS, release_of
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, release_of
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.app_release_label import RELEASE
@@ -71,7 +76,7 @@ SKIPPED_REPORTED_MAX = 100
 SCHEDULES_AT_ONCE = 500
 YIELD_EVERY = 8  # The jobs processed between chances to yield to the event loop.
 # These rejections mean that the job changed concurrently. They are not reported.
-OVERTAKEN = frozenset(
+CONCURRENT_CHANGE_REJECTIONS = frozenset(
     (Rejected.FINISHED, Rejected.UNKNOWN_JOB, Rejected.NOT_READY, Rejected.STALE_VERSION)
 )
 
@@ -80,14 +85,14 @@ class MigrationResult:
     """The counts of what a migration changed, and the items that it had to skip."""
 
     def __init__(self) -> None:
-        self.pending = self.replayed = self.schedules = self.left_count = self.running = 0
-        self.left: list[LeftAlone] = []
+        self.pending = self.replayed = self.schedules = self.skipped_count = self.running = 0
+        self.skipped: list[LeftAlone] = []
         self.more = False
 
-    def leave(self, kind: str, name: str, reason: str) -> None:
-        self.left_count += 1
-        if len(self.left) < SKIPPED_REPORTED_MAX:
-            self.left.append(LeftAlone(kind, name, reason))
+    def skip(self, kind: str, name: str, reason: str) -> None:
+        self.skipped_count += 1
+        if len(self.skipped) < SKIPPED_REPORTED_MAX:
+            self.skipped.append(LeftAlone(kind, name, reason))
 
 
 class MigrationTarget(NamedTuple):
@@ -107,50 +112,53 @@ def failed_since_ms(row: Template, number: int) -> int:
     while activations and activations[-1].number == number:
         activations.pop()  # Ignore the activation that is being requested.
     since_ms = activations[-1].at_ms if activations else 0
-    for place, each in enumerate(activations):
+    for position, each in enumerate(activations):
         if each.number == number:
-            since_ms = activations[place + 1].at_ms
+            since_ms = activations[position + 1].at_ms
     return since_ms
 
 
 class Migration:
     """Migrates jobs and schedules to the chosen version, for one request."""
 
-    def __init__(self, services: Services, chosen: MigrationTarget) -> None:
-        self._services, self._chosen = services, chosen
+    def __init__(self, services: Services, target: MigrationTarget) -> None:
+        self._services, self._target = services, target
         self._slices = Slices(services.clock)
-        last, number = chosen.row.versions[-1].number, chosen.version.number
-        self._tag = tag_of(chosen.label, number)
+        last, number = target.row.versions[-1].number, target.version.number
+        self._tag = tag_of(target.label, number)
         others = (n for n in range(1, last + 1) if n != number)
-        self._tags = {tag_of(chosen.label, n): n for n in others}
-        self._content = content_in(services, chosen.row, chosen.version)
+        self._tags = {tag_of(target.label, n): n for n in others}
+        self._content = content_in(services, target.row, target.version)
         self._converters: dict[int, VersionConverter | str] = {}
         # Cache by spec, because thousands of jobs share a few specs.
         self._numbers: dict[JobSpec, int] = {}
         self._specs: dict[tuple[JobSpec, JobSpec], JobSpec] = {}
-        self._held, self._held_ms = set[int](), 0
+        self._held, self._held_until_ms = set[int](), 0
         self.done = MigrationResult()
 
     async def pending(self) -> None:
         """Migrates the pending jobs and the schedules."""
         if not self._tags:
             return
-        wanted = only_own(JobFilter("pending", tags=frozenset(self._tags)))
-        kinds = await kinds_of(self._services, wanted)
-        ids = await live_ids(self._services, wanted, kinds, 0, SCANNED_MAX)
+        job_filter = restrict_to_visible(JobFilter("pending", tags=frozenset(self._tags)))
+        kinds = await matching_specs(self._services, job_filter)
+        ids = await live_ids(self._services, job_filter, kinds, 0, SCANNED_MAX)
         ids = ids[::-1]
         if len(ids) > PART_JOBS:
             await self._hold(ids[:JOBS_MAX])
-        self.done.pending += await self._remake(ids)
+        self.done.pending += await self._migrate_jobs(ids)
         await self._release()
         if kind_of(self._content) == "schedule":
-            await self._schedules()
+            await self._migrate_schedules()
 
     async def failed(self) -> None:
         """Migrates and replays the dead letters that failed while another version was active."""
-        since_ms = failed_since_ms(self._chosen.row, self._chosen.version.number)
-        wanted, ids = only_own(JobFilter("failed", tags=frozenset(self._tags))), list[int]()
-        for part in views.failures(self._services.raft.state, wanted) if self._tags else ():
+        since_ms = failed_since_ms(self._target.row, self._target.version.number)
+        job_filter, ids = (
+            restrict_to_visible(JobFilter("failed", tags=frozenset(self._tags))),
+            list[int](),
+        )
+        for part in views.failures(self._services.raft.state, job_filter) if self._tags else ():
             ids += [each.id for each in part if each.finished_ms >= since_ms]
             await self._slices.step()
         ids.reverse()
@@ -158,50 +166,52 @@ class Migration:
             part_ids = ids[start : start + PART_JOBS]
             try:
                 async with reserve_job_quota(self._services, len(part_ids)):
-                    self.done.replayed += await self._remake(part_ids)
+                    self.done.replayed += await self._migrate_jobs(part_ids)
             except ProblemError as problem:
                 if problem.code != "quota_exceeded":
                     raise
                 for job_id in part_ids:
-                    self.done.leave("job", str(job_id), problem.detail)
+                    self.done.skip("job", str(job_id), problem.detail)
 
     async def running(self) -> None:
         """Counts the running jobs of other versions. They keep their version even when retried,
         which a user who rolls back needs to know."""
         if not self._tags:
             return
-        wanted = only_own(JobFilter("running", tags=frozenset(self._tags)))
-        kinds, state = await kinds_of(self._services, wanted), self._services.raft.state
-        ids = await live_ids(self._services, wanted, kinds, 0, SCANNED_MAX)
+        job_filter = restrict_to_visible(JobFilter("running", tags=frozenset(self._tags)))
+        kinds, state = await matching_specs(self._services, job_filter), self._services.raft.state
+        ids = await live_ids(self._services, job_filter, kinds, 0, SCANNED_MAX)
         specs = [spec_of(state, job_id) for job_id in ids]
-        self.done.running = sum(spec is not None and self._is_ours(spec) for spec in specs)
+        self.done.running = sum(spec is not None and self._is_same_tenant(spec) for spec in specs)
 
     async def _hold(self, ids: list[int]) -> None:
         """Keeps these jobs from starting with the old version while thousands are being
         migrated."""
-        self._held_ms = self._services.clock.now_ms() + HOLD_MS + len(ids) // JOBS_PER_MS
+        self._held_until_ms = self._services.clock.now_ms() + HOLD_MS + len(ids) // JOBS_PER_MS
         state = self._services.raft.state
         for start in range(0, len(ids), HELD_JOBS):
             part = ids[start : start + HELD_JOBS]
             if not PRINCIPAL.get().tenant:
-                part = [i for i in part if (spec := spec_of(state, i)) and self._is_ours(spec)]
-            result: PerJob = await propose(self._services, HoldJobs(part, self._held_ms))
+                part = [
+                    i for i in part if (spec := spec_of(state, i)) and self._is_same_tenant(spec)
+                ]
+            result: PerJob = await propose(self._services, HoldJobs(part, self._held_until_ms))
             self._held.update(i for i, code in zip(part, result.codes, strict=True) if not code)
 
     async def _release(self) -> None:
         """Releases the held jobs that could not be migrated."""
-        left = sorted(self._held)
-        for start in range(0, len(left), HELD_JOBS):
-            part = left[start : start + HELD_JOBS]
-            await propose(self._services, HoldJobs(part, 0, self._held_ms))
+        still_held = sorted(self._held)
+        for start in range(0, len(still_held), HELD_JOBS):
+            part = still_held[start : start + HELD_JOBS]
+            await propose(self._services, HoldJobs(part, 0, self._held_until_ms))
 
     # -- jobs ------------------------------------------------------------------------------------
 
-    async def _remake(self, ids: list[int]) -> int:
+    async def _migrate_jobs(self, ids: list[int]) -> int:
         """Migrates these jobs in batches, and returns how many were changed."""
         changed = 0
-        asked = len(ids) if len(ids) > PART_JOBS else 0
-        with one_entry(asked, self._services.raft.feature_level) as report_count:
+        multipart_count = len(ids) if len(ids) > PART_JOBS else 0
+        with single_audit_entry(multipart_count, self._services.raft.feature_level) as report_count:
             for start in range(0, len(ids), PART_JOBS):
                 if self.done.pending + self.done.replayed + changed >= JOBS_MAX:
                     self.done.more = True
@@ -216,9 +226,9 @@ class Migration:
                 for job_id, code in zip(command.job_ids, result.codes, strict=True):
                     if not code:
                         self._held.discard(job_id)
-                    elif code not in OVERTAKEN:
+                    elif code not in CONCURRENT_CHANGE_REJECTIONS:
                         why = refusal(Rejected(code)).detail
-                        self.done.leave("job", str(job_id), why)
+                        self.done.skip("job", str(job_id), why)
         return changed
 
     async def _command(self, ids: list[int]) -> RemakeJobs:
@@ -228,33 +238,33 @@ class Migration:
             if count % YIELD_EVERY == 0:
                 await self._slices.step()
             job = current_definition(self._services.raft.state, job_id)
-            if job is None or not self._is_ours(job.spec):
+            if job is None or not self._is_same_tenant(job.spec):
                 continue
             try:
                 jobs.append(self._new_definition(job_id, job, specs, now_ms))
             except (Unfit, ProblemError) as error:
-                self.done.leave("job", str(job_id), _reason_of(error))
+                self.done.skip("job", str(job_id), _reason_of(error))
         return RemakeJobs(jobs, [*specs])
 
     def _new_definition(
         self, job_id: int, job: CurrentDefinition, specs: dict[JobSpec, int], now_ms: int
     ) -> Remade:
         before = decrypt_payload(self._services, job.payload)
-        shape = self._conversion_for(job.spec).job(job, before, now_ms, self._services)
-        spec = self._specs.get((shape.spec, job.spec))
+        migrated = self._converter_for(job.spec).job(job, before, now_ms, self._services)
+        spec = self._specs.get((migrated.spec, job.spec))
         if spec is None:
-            spec = self._specs[shape.spec, job.spec] = _moved(shape.spec, job.spec)
+            spec = self._specs[migrated.spec, job.spec] = _migrated_spec(migrated.spec, job.spec)
         text, _ = split_origin(before)
-        payload: bytes | None = marked(shape.payload, mark_of(text)) + before[len(text) :]
-        if spec.name == job.spec.name and _is_same(shape.payload, text):
+        payload: bytes | None = marked(migrated.payload, mark_of(text)) + before[len(text) :]
+        if spec.name == job.spec.name and _is_same(migrated.payload, text):
             payload = None
-        place = specs.setdefault(spec, len(specs))
+        spec_index = specs.setdefault(spec, len(specs))
         return Remade(
-            job_id, job.version, place, payload, shape.keys, _renamed(job, spec),
-            job_id in self._held, shape.notes,
+            job_id, job.version, spec_index, payload, migrated.keys, _new_unique_key(job, spec),
+            job_id in self._held, migrated.notes,
         )  # fmt: skip
 
-    def _conversion_for(self, spec: JobSpec) -> VersionConverter:
+    def _converter_for(self, spec: JobSpec) -> VersionConverter:
         """Returns the converter for the version that created this spec. Raises ProblemError if that
         version cannot be migrated."""
         number = self._numbers.get(spec)
@@ -263,19 +273,21 @@ class Migration:
             self._numbers[spec] = number
         converter = self._converters.get(number)
         if converter is None:
-            version = self._chosen.row.version(number)
-            old = tag_of(self._chosen.label, number)
-            converter = f"{old} is no longer kept, so its parameters are not known"
+            version = self._target.row.version(number)
+            old_tag = tag_of(self._target.label, number)
+            converter = f"{old_tag} is no longer kept, so its parameters are not known"
             if version is not None:
-                content = content_in(self._services, self._chosen.row, version)
-                remaking = VersionConverter(Versions(content, self._content, (old, self._tag)))
-                converter = remaking.problem or remaking
+                content = content_in(self._services, self._target.row, version)
+                new_converter = VersionConverter(
+                    Versions(content, self._content, (old_tag, self._tag))
+                )
+                converter = new_converter.problem or new_converter
             self._converters[number] = converter
         if isinstance(converter, str):
             raise ProblemError("conflict", converter)
         return converter
 
-    def _is_ours(self, spec: JobSpec) -> bool:
+    def _is_same_tenant(self, spec: JobSpec) -> bool:
         """Returns whether the job is of the same tenant as the template. Operators see the jobs of
         all tenants, and a tenant may have a template of the same name or use this one itself."""
         if PRINCIPAL.get().tenant:
@@ -287,34 +299,38 @@ class Migration:
 
     # -- schedules -------------------------------------------------------------------------------
 
-    async def _schedules(self) -> None:
-        after_id, seen = "", PRINCIPAL.get().visible_queues
+    async def _migrate_schedules(self) -> None:
+        after_id, visible_queues = "", PRINCIPAL.get().visible_queues
         while found := views.schedules(
-            self._services.raft.state, after_id, SCHEDULES_AT_ONCE, seen
+            self._services.raft.state, after_id, SCHEDULES_AT_ONCE, visible_queues
         ):
             for view in found:
                 await self._slices.step()
-                if not self._tags.keys().isdisjoint(view.spec.tags) and self._is_ours(view.spec):
-                    await self._schedule(view)
+                if not self._tags.keys().isdisjoint(view.spec.tags) and self._is_same_tenant(
+                    view.spec
+                ):
+                    await self._migrate_schedule(view)
             after_id = found[-1].id
 
-    async def _schedule(self, view: ScheduleView) -> None:
+    async def _migrate_schedule(self, view: ScheduleView) -> None:
         try:
             definition = decode_value(
                 encode_json(definition_of(decrypt_schedule(self._services, view)))
             )
-            request = self._conversion_for(view.spec).schedule(definition, self._services.settings)
+            request = self._converter_for(view.spec).schedule(definition, self._services.settings)
             names = changed_options(view, request) | {*(self._content.schedule or ())}
-            wanted = partial_update(self._services, view, request, names)
-            await update(self._services, view.id, lambda _: wanted, Condition(view.version, True))
+            requested = partial_update(self._services, view, request, names)
+            await update(
+                self._services, view.id, lambda _: requested, Condition(view.version, True)
+            )
             self.done.schedules += 1
         except (Unfit, ProblemError) as error:
-            self.done.leave("schedule", without_tenant(view.id), _reason_of(error))
+            self.done.skip("schedule", without_tenant(view.id), _reason_of(error))
         except TenantsMixed as error:
-            self.done.leave("schedule", without_tenant(view.id), str(error))
+            self.done.skip("schedule", without_tenant(view.id), str(error))
 
 
-def _moved(spec: JobSpec, before: JobSpec) -> JobSpec:
+def _migrated_spec(spec: JobSpec, before: JobSpec) -> JobSpec:
     """Checks a job's new queue, and returns the new spec with the old creator. Raises
     ProblemError."""
     if (problem := queue_problem(spec.queue)) is not None:
@@ -336,14 +352,14 @@ def _is_same(payload: bytes, before: bytes) -> bool:
     return payload == before or decode_value(payload) == decode_value(before or b"null")
 
 
-def _renamed(job: CurrentDefinition, spec: JobSpec) -> str:
+def _new_unique_key(job: CurrentDefinition, spec: JobSpec) -> str:
     """Returns the job's new stored unique key, or "" if it is unchanged. The stored key includes
     the task and, for queue-scoped API keys, the queue."""
     if not job.unique_key:
         return ""
     key = key_without_task(job.unique_key)
-    if (given := unique_key_of(job.spec.queue, key)) != key:
-        key = queue_scoped_key(spec.queue, given)
+    if (client_key := unique_key_of(job.spec.queue, key)) != key:
+        key = queue_scoped_key(spec.queue, client_key)
     stored = stored_key(key, spec.name)
     return stored if stored != job.unique_key else ""
 
@@ -355,25 +371,25 @@ def _renamed(job: CurrentDefinition, spec: JobSpec) -> str:
 # version's placeholders were.
 
 # The start time and deadlines, which a waiting job keeps.
-TIMES = frozenset(
+TIME_FIELDS = frozenset(
     ("run_at", "delay_seconds", "expires_at", "queue_timeout_seconds", "total_timeout_seconds")
 )
 # The fields that link a job to other jobs. A migration cannot change them.
-LINKS = frozenset(
+LINK_FIELDS = frozenset(
     (
         *("unique_key", "on_conflict", "delay_max_seconds", "unique_ttl_seconds", "depends_on"),
         *("locks", "on_success", "on_failure"),
     )
 )
-OF_JOBS = frozenset(JobRequest.__struct_fields__) - {
+JOB_FIELDS = frozenset(JobRequest.__struct_fields__) - {
     "schedule",
     "timezone",
     "traceparent",
     "logical_time",
 }
-NOTES = frozenset(("description", "metadata"))
-KNOWN_MAX = 1_000
-CANNOT = "cancel it, and submit it again"
+NOTE_FIELDS = frozenset(("description", "metadata"))
+CACHED_DEFINITIONS_MAX = 1_000
+RESUBMIT_ADVICE = "cancel it, and submit it again"
 PLACEMENT = ("requires", "avoids", "prefers")
 PRIORITY_NAMES = {number: name for name, number in PRIORITIES.items()}
 decode_value = msgspec.json.Decoder().decode
@@ -394,21 +410,25 @@ class Conversion:
 
     def __init__(self, versions: Versions, kind: str, before: Any, after: Any) -> None:
         self._versions, self._kind = versions, kind
-        self._before, self._after = [*places(before)], [*places(after)]
-        placed = {name: versions.new.parameters[name] for name, _ in self._after}
-        self._content = TemplateContent("", placed, **{kind: after})
+        self._old_placeholders, self._new_placeholders = [*places(before)], [*places(after)]
+        used_parameters = {
+            name: versions.new.parameters[name] for name, _ in self._new_placeholders
+        }
+        self._content = TemplateContent("", used_parameters, **{kind: after})
         payload = after.get("payload")
         # Parameters outside the payload usually have few distinct values, so they are the cache
         # key.
         self._option_parameters = sorted(
-            {name for name, path in self._after if path[0] != "payload"}
+            {name for name, path in self._new_placeholders if path[0] != "payload"}
         )
         self._payload = (
             payload if isinstance(payload, dict | list) and PARAM not in payload else None
         )
-        self._repeats = len(self._after) > len(placed)  # A parameter has several placeholders.
-        self._has_notes = not NOTES.isdisjoint({*before, *after})
-        self._known: dict[bytes, MigratedDefinition] = {}
+        self._repeats = len(self._new_placeholders) > len(
+            used_parameters
+        )  # A parameter has several placeholders.
+        self._has_notes = not NOTE_FIELDS.isdisjoint({*before, *after})
+        self._cache: dict[bytes, MigratedDefinition] = {}
 
     def convert_request(self, fields: dict[str, Any], settings: Settings) -> Any:
         """Returns the new version's request for the old request. Raises Unfit and ProblemError."""
@@ -418,31 +438,32 @@ class Conversion:
 
     def job(self, fields: dict[str, Any], now_ms: int, services: Services) -> MigratedDefinition:
         """Returns the job's new definition. Raises Unfit and ProblemError."""
-        given, settings = self._values(fields), services.settings
+        old_values, settings = self._values(fields), services.settings
         if self._payload is not None:
-            values = values_of(self._content.parameters, given)
+            values = values_of(self._content.parameters, old_values)
             option_values = encode_json([values[name] for name in self._option_parameters])
-            if (known := self._known.get(option_values)) is not None:
+            if (cached := self._cache.get(option_values)) is not None:
                 if self._repeats:
-                    check_expanded_size(self._after, values, settings)
+                    check_expanded_size(self._new_placeholders, values, settings)
                 payload = encode_json(filled(self._payload, values))
                 check_payload(payload, settings)
-                if TEXT not in payload:  # References to secrets need the full path through `made`.
-                    return known._replace(payload=payload)
+                # References to secrets need the full path through `filled_request`.
+                if TEXT not in payload:
+                    return cached._replace(payload=payload)
         request: JobRequest = with_defaults(
-            services, decoded("job", self.convert_request(fields, settings))
+            services, decode_request("job", self.convert_request(fields, settings))
         )
         group = single_job_group(request, now_ms, settings)
         notes = notes_of(request) if self._has_notes else None
-        shape = MigratedDefinition(group.spec, group.payloads[0], keys_of(request), notes)
-        if self._payload is not None and len(self._known) < KNOWN_MAX:
-            self._known[option_values] = shape
-        return shape
+        migrated = MigratedDefinition(group.spec, group.payloads[0], keys_of(request), notes)
+        if self._payload is not None and len(self._cache) < CACHED_DEFINITIONS_MAX:
+            self._cache[option_values] = migrated
+        return migrated
 
     def _values(self, fields: dict[str, Any]) -> dict[str, Any]:
-        found, old, names = read_at(self._before, fields), *self._versions[::2]
+        found, old, names = read_at(self._old_placeholders, fields), *self._versions[::2]
         values = {}
-        for name, path in self._after:
+        for name, path in self._new_placeholders:
             new = self._content.parameters[name]
             if name not in found and name in old.parameters:
                 raise Unfit(
@@ -481,40 +502,42 @@ class VersionConverter:
             return
         trees: tuple[Any, Any] = getattr(old, kind), getattr(new, kind)
         if any(PARAM in tree or VALUE in tree for tree in trees):
-            self.problem = f"one of the versions has a placeholder for the whole {kind}: {CANNOT}"
+            self.problem = (
+                f"one of the versions has a placeholder for the whole {kind}: {RESUBMIT_ADVICE}"
+            )
             return
-        before, after = ({k: v for k, v in t.items() if k in OF_JOBS} for t in trees)
-        if differing := sorted(f for f in LINKS if before.get(f) != after.get(f)):
+        before, after = ({k: v for k, v in t.items() if k in JOB_FIELDS} for t in trees)
+        if differing := sorted(f for f in LINK_FIELDS if before.get(f) != after.get(f)):
             detail = (
                 f"the versions differ in {', '.join(differing)}, which cannot be changed for "
                 "a waiting job"
             )
-            self.problem = f"{detail}: {CANNOT}"
-        after = {k: v for k, v in after.items() if k not in LINKS | TIMES}
+            self.problem = f"{detail}: {RESUBMIT_ADVICE}"
+        after = {k: v for k, v in after.items() if k not in LINK_FIELDS | TIME_FIELDS}
         self._job = Conversion(versions, "job", before, after)
         self._schedule = Conversion(versions, kind, *trees) if kind == "schedule" else None
 
     def job(
-        self, made: CurrentDefinition, payload: bytes, now_ms: int, services: Services
+        self, current: CurrentDefinition, payload: bytes, now_ms: int, services: Services
     ) -> MigratedDefinition:
         """Returns the job's definition under the new version. Raises Unfit and ProblemError."""
-        return self._job.job(_request_fields(made, payload), now_ms, services)
+        return self._job.job(_request_fields(current, payload), now_ms, services)
 
     def schedule(self, fields: dict[str, Any], settings: Settings) -> Any:
         """Returns the schedule's request under the new version. Raises Unfit and ProblemError."""
         assert self._schedule is not None
-        made = self._schedule.convert_request(fields, settings)
-        made.pop("id", None)
-        return decoded("schedule", made)
+        request_fields = self._schedule.convert_request(fields, settings)
+        request_fields.pop("id", None)
+        return decode_request("schedule", request_fields)
 
 
 def _as_integer(value: Any) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _request_fields(made: CurrentDefinition, payload: bytes) -> dict[str, Any]:
+def _request_fields(current: CurrentDefinition, payload: bytes) -> dict[str, Any]:
     """Rebuilds a job's request, with the fields in which a template can have placeholders."""
-    spec, value = made.spec, decode_value(split_origin(payload)[0] or b"null")
+    spec, value = current.spec, decode_value(split_origin(payload)[0] or b"null")
     retry = spec.retry
     fields: dict[str, Any] = {
         "name": spec.name,
@@ -530,23 +553,27 @@ def _request_fields(made: CurrentDefinition, payload: bytes) -> dict[str, Any]:
             "jitter": retry.jitter,
         },
         "tags": list(split_tags(spec)[0]),
-        **dict.fromkeys(("command", "keys", "costs", "resources", "release", *NOTES, *PLACEMENT)),
+        **dict.fromkeys(
+            ("command", "keys", "costs", "resources", "release", *NOTE_FIELDS, *PLACEMENT)
+        ),
     }
     if spec.name == "command" and isinstance(value, dict) and "command" in value:
         fields["command"] = value["command"]
-    if made.notes:
-        notes = read_notes(made.notes)
+    if current.notes:
+        notes = read_notes(current.notes)
         fields["description"], fields["metadata"] = (
             notes.description or None,
             notes.metadata or None,
         )
-    if made.keys:
-        fields["keys"] = {without_tenant(key.name): key.value for key in made.keys}
-        fields["costs"] = {without_tenant(key.name): key.cost for key in made.keys}
-    if made.wants is not None:
-        fields["resources"] = {name: parts / PARTS for name, parts in made.wants.resources} or None
+    if current.keys:
+        fields["keys"] = {without_tenant(key.name): key.value for key in current.keys}
+        fields["costs"] = {without_tenant(key.name): key.cost for key in current.keys}
+    if current.wants is not None:
+        fields["resources"] = {
+            name: parts / AMOUNT_SCALE for name, parts in current.wants.resources
+        } or None
         for name in PLACEMENT:
-            labels = {k: v for k, v in getattr(made.wants, name) if k != RELEASE}
+            labels = {k: v for k, v in getattr(current.wants, name) if k != RELEASE}
             fields[name] = labels or None
-        fields["release"] = release_of(made.wants) or None
+        fields["release"] = release_of(current.wants) or None
     return fields

@@ -53,7 +53,7 @@ def find_own(services: Services, name: str) -> Template:
     return row
 
 
-def require_free(services: Services, name: str) -> None:
+def require_name_not_shared(services: Services, name: str) -> None:
     """Raises ProblemError if `name` is the full name of a template that another tenant shares,
     because the caller evidently means to change that template. Names that operators share stay
     free."""
@@ -66,12 +66,12 @@ def require_free(services: Services, name: str) -> None:
 
 def shared_template_error(services: Services, row: Template) -> ProblemError:
     owner = owner_of(services, row)
-    whose = "the operators of this cluster" if owner == NO_TENANT else f"tenant {owner}"
-    detail = f"{row.name} is shared by {whose}: only they can change it or choose its version"
+    owner_text = "the operators of this cluster" if owner == NO_TENANT else f"tenant {owner}"
+    detail = f"{row.name} is shared by {owner_text}: only they can change it or choose its version"
     return ProblemError("forbidden", detail)
 
 
-def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
+def usable_templates(table: Templates, after: str, limit: int) -> Search[list[Template]]:
     """Returns up to `limit` own and shared templates whose names sort after `after`."""
     prefix = PRINCIPAL.get().prefix
     found = table.page(prefix, after, limit)
@@ -92,25 +92,26 @@ def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
     return sorted(found, key=lambda row: row.name)[:limit]
 
 
-def version_of(row: Template, wanted: str | int | None) -> TemplateVersion:
+def version_of(row: Template, number_or_tag: str | int | None) -> TemplateVersion:
     """Returns the version with this number or tag, by default the active one. Raises
     ProblemError."""
-    number = row.active if wanted in (None, "") else row.tags.get(str(wanted), 0)
-    if not number and str(wanted).isdecimal() and str(wanted).isascii():
-        number = int(str(wanted)[:20])
+    number = row.active if number_or_tag in (None, "") else row.tags.get(str(number_or_tag), 0)
+    if not number and str(number_or_tag).isdecimal() and str(number_or_tag).isascii():
+        number = int(str(number_or_tag)[:20])
     if not is_owned_by_caller(row) and number != row.active:
         detail = (
             f"{row.name} belongs to another tenant, which chooses its version: leave this field out"
         )
         raise ProblemError("forbidden", detail, pointer="/version")
-    found = row.version(number)
-    if found is None and wanted in (None, ""):
-        found = row.versions[-1]  # No version is active yet, so use the newest draft.
-    if found is None:
-        kept = f"{row.versions[0].number} to {row.versions[-1].number}"
+    version = row.version(number)
+    if version is None and number_or_tag in (None, ""):
+        version = row.versions[-1]  # No version is active yet, so use the newest draft.
+    if version is None:
+        available = f"{row.versions[0].number} to {row.versions[-1].number}"
         tags = f", and the tags {', '.join(row.tags)}" if row.tags else ""
         detail = (
-            f"template {without_tenant(row.name)} has no version {wanted}: there are {kept}{tags}"
+            f"template {without_tenant(row.name)} has no version {number_or_tag}: there are "
+            f"{available}{tags}"
         )
         raise ProblemError("unknown_template", detail, pointer="/version")
-    return found
+    return version

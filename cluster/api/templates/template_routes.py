@@ -8,9 +8,9 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.payload_redaction import hidden_parameter, sees_choices
+from cluster.api.access.payload_redaction import redacted_parameter, sees_choices
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import (
     DEFINE_TENANT,
     OPERATE_TENANT,
@@ -27,18 +27,17 @@ from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, KEY_TTL, propose
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.schedules import schedule_routes as schedules
-from cluster.api.schedules.task_defaults_sync import follow_at_once
+from cluster.api.schedules.task_defaults_sync import sync_schedules_now
 from cluster.api.templates.lookup import (
     find,
     find_own,
     is_owned_by_caller,
     owner_of,
-    require_free,
-    usable,
+    require_name_not_shared,
+    usable_templates,
     version_of,
 )
 from cluster.api.templates.validation_and_filling import (
-    check,
     content_in,
     filled_request,
     off_loop,
@@ -46,7 +45,8 @@ from cluster.api.templates.validation_and_filling import (
     read_request,
     stored_template,
     tag_of,
-    try_request,
+    validate_request,
+    validate_template,
 )
 from cluster.api.workflows import workflow_routes as workflows
 from cluster.machine.feature_level_support import LEVEL_10
@@ -71,9 +71,9 @@ from quorate.wire.template_parameters import NO_CHOICE, Unfit
 from quorate.wire.workflows import WorkflowView
 
 TENANT_BYTES_MAX = BYTES_MAX // 8
-NAMES = {"name": Label, "tag": Label}
-routes = Routes("templates", NAMES)
-ONE = "/v1/templates/{name}"
+PATH_PARAMETERS = {"name": Label, "tag": Label}
+routes = Routes("templates", PATH_PARAMETERS)
+TEMPLATE_PATH = "/v1/templates/{name}"
 
 
 class VersionQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
@@ -109,10 +109,10 @@ def view_of(services: Services, row: Template, version: TemplateVersion) -> wire
 def _parameter_view(parameter: Any) -> dict[str, Any]:
     from msgspec import to_builtins
 
-    wanted: dict[str, Any] = to_builtins(parameter)
+    fields: dict[str, Any] = to_builtins(parameter)
     return {
         "type": "string",
-        **(wanted if PRINCIPAL.get().sees_payloads else hidden_parameter(wanted)),
+        **(fields if PRINCIPAL.get().sees_payloads else redacted_parameter(fields)),
     }
 
 
@@ -128,21 +128,21 @@ async def list_templates(call: Call[None, NamesQuery]) -> Page[wire.TemplateView
         *await page_by_name(
             services,
             call.query,
-            lambda after, limit: usable(templates(services.raft.state), after, limit),
+            lambda after, limit: usable_templates(templates(services.raft.state), after, limit),
             lambda row: row.name,
             lambda row: view_of(services, row, version_of(row, None)),
         )
     )
 
 
-@routes.add("GET", ONE, "Show a version of a template", need=READ_TENANT)
+@routes.add("GET", TEMPLATE_PATH, "Show a version of a template", need=READ_TENANT)
 async def get_template(call: Call[None, VersionQuery]) -> wire.TemplateView:
     row = find(call.services, call.path("name"))
     return view_of(call.services, row, version_of(row, call.query.version))
 
 
 @routes.add(
-    "GET", f"{ONE}/history", "Show a template's versions and when each was activated",
+    "GET", f"{TEMPLATE_PATH}/history", "Show a template's versions and when each was activated",
     need=READ_TENANT,
 )  # fmt: skip
 async def get_template_history(call: Call[None, ReadQuery]) -> wire.TemplateHistory:
@@ -165,21 +165,21 @@ async def get_template_history(call: Call[None, ReadQuery]) -> wire.TemplateHist
 # -- changes -------------------------------------------------------------------------------------
 
 
-def _is_stored(row: Template, digest: str, wanted: wire.TemplateRequest) -> bool:
+def _is_stored(row: Template, digest: str, request: wire.TemplateRequest) -> bool:
     """Returns whether storing would change nothing. Applications send their templates at every
     start."""
     number = next((each.number for each in row.versions if each.digest == digest), 0)
-    if wanted.source is not None:
-        return number != 0 and row.tags.get(wanted.source) == number
-    return number != 0 and (wanted.draft or number == row.active)
+    if request.source is not None:
+        return number != 0 and row.tags.get(request.source) == number
+    return number != 0 and (request.draft or number == row.active)
 
 
-def _require_share(table: Templates, size: int) -> None:
+def _require_tenant_quota(table: Templates, size: int) -> None:
     """Raises ProblemError if the tenant would exceed its share of the memory for templates."""
     principal = PRINCIPAL.get()
     if not principal.tenant:
         return
-    used = sum(row.size for row in table.page(principal.prefix, "", ADDRESSES_MAX))
+    used = sum(row.size for row in table.page(principal.prefix, "", TRIGGER_RESOURCES_MAX))
     if used + size > TENANT_BYTES_MAX:
         raise ProblemError(
             "quota_exceeded",
@@ -189,44 +189,44 @@ def _require_share(table: Templates, size: int) -> None:
         )
 
 
-async def change(services: Services, command: Any) -> None:
+async def propose_template_change(services: Services, command: Any) -> None:
     require_level(services.raft.feature_level, LEVEL_10, "templates need")
     await propose(services, command)
     if len(services.raft.state.tables.schedule_workflows):
-        await follow_at_once(services, [command.name])
+        await sync_schedules_now(services, [command.name])
 
 
 @routes.add(
-    "PUT", ONE, "Store a template version and activate it", need=DEFINE_TENANT,
-    problems=("version_mismatch", "feature_level"), places={"name": PrintableLabel},
+    "PUT", TEMPLATE_PATH, "Store a template version and activate it", need=DEFINE_TENANT,
+    problems=("version_mismatch", "feature_level"), path_parameters={"name": PrintableLabel},
 )  # fmt: skip
 async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.TemplateView:
     """A draft is not activated. Content that is already stored keeps its version number."""
-    wanted, services, name = call.body, call.services, with_tenant(call.path("name"))
+    request, services, name = call.body, call.services, with_tenant(call.path("name"))
     table = templates(services.raft.state)
-    require_free(services, call.path("name"))
-    require_below_count_limit("templates", name, table.by_name, ADDRESSES_MAX)
+    require_name_not_shared(services, call.path("name"))
+    require_below_count_limit("templates", name, table.by_name, TRIGGER_RESOURCES_MAX)
     if table.find(name) is None:  # Earlier releases accepted any name.
         check_label(call.path("name"), "/name")
-    if wanted.source is not None and (fault := wire.tag_fault(wanted.source)):
+    if request.source is not None and (fault := wire.tag_fault(request.source)):
         raise validation_error("/source", fault)
-    content = await off_loop(len(call.raw), stored_template, wanted)
-    await check(services, read_content(content))
+    content = await off_loop(len(call.raw), stored_template, request)
+    await validate_template(services, read_content(content))
     digest = await off_loop(len(content), digest_of, content)
-    row, expected = table.find(name), wanted.if_version or 0
-    if row is None or not _is_stored(row, digest, wanted) or expected not in (0, row.active):
-        _require_share(table, len(content))
-        await change(
+    row, expected = table.find(name), request.if_version or 0
+    if row is None or not _is_stored(row, digest, request) or expected not in (0, row.active):
+        _require_tenant_quota(table, len(content))
+        await propose_template_change(
             services,
             StoreTemplate(
                 name,
                 digest,
                 content,
                 PRINCIPAL.get().label,
-                wanted.reason,
-                wanted.draft,
+                request.reason,
+                request.draft,
                 expected,
-                wanted.source or "",
+                request.source or "",
             ),
         )
     row = find_own(services, call.path("name"))
@@ -236,10 +236,10 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
 
 @routes.add(
     "PUT",
-    f"{ONE}/tags/{{tag}}",
+    f"{TEMPLATE_PATH}/tags/{{tag}}",
     "Point a tag at a version of a template",
     need=OPERATE_TENANT,
-    places={**NAMES, "tag": wire.VersionTag},
+    path_parameters={**PATH_PARAMETERS, "tag": wire.VersionTag},
 )
 async def tag_template(call: Call[wire.TagRequest, Query]) -> wire.TemplateView:
     """A tagged version is never pruned."""
@@ -247,22 +247,27 @@ async def tag_template(call: Call[wire.TagRequest, Query]) -> wire.TemplateView:
     if fault := wire.tag_fault(tag):
         raise validation_error("/tag", fault)
     version = version_of(row, call.body.version)
-    await change(call.services, TagTemplate(row.name, tag, version.number))
+    await propose_template_change(call.services, TagTemplate(row.name, tag, version.number))
     return view_of(call.services, find_own(call.services, call.path("name")), version)
 
 
-@routes.add("DELETE", f"{ONE}/tags/{{tag}}", "Remove a tag from a template", need=OPERATE_TENANT)
+@routes.add(
+    "DELETE", f"{TEMPLATE_PATH}/tags/{{tag}}", "Remove a tag from a template", need=OPERATE_TENANT
+)
 async def untag_template(call: Call[None, Query]) -> None:
     row = find_own(call.services, call.path("name"))
-    await change(call.services, TagTemplate(row.name, call.path("tag"), 0))
+    await propose_template_change(call.services, TagTemplate(row.name, call.path("tag"), 0))
 
 
 @routes.add(
-    "DELETE", ONE, "Delete a template; its jobs and schedules are kept", need=OPERATE_TENANT
+    "DELETE",
+    TEMPLATE_PATH,
+    "Delete a template; its jobs and schedules are kept",
+    need=OPERATE_TENANT,
 )
 async def delete_template(call: Call[None, DeleteQuery]) -> None:
     row = find_own(call.services, call.path("name"))
-    await change(call.services, DeleteTemplate(row.name, call.query.if_version))
+    await propose_template_change(call.services, DeleteTemplate(row.name, call.query.if_version))
 
 
 # -- use -----------------------------------------------------------------------------------------
@@ -271,71 +276,82 @@ async def delete_template(call: Call[None, DeleteQuery]) -> None:
 async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
     """Fills in the template and returns its kind, its version and the request. For a bad value,
     raises ProblemError that names the parameter, its type and the version."""
-    wanted, services = call.body, call.services
+    request, services = call.body, call.services
     row = find(services, call.path("name"))
-    version = version_of(row, wanted.version)
-    if wanted.version is None and not row.active:
+    version = version_of(row, request.version)
+    if request.version is None and not row.active:
         detail = f"template {call.path('name')} has drafts only: activate one, or give `version`"
         raise ProblemError("conflict", detail)
     content = content_in(services, row, version)
     kind, label = wire.kind_of(content), f"{call.path('name')}@{version.number}"
     try:
         size, tag = len(version.content) + len(call.raw), tag_of(call.path("name"), version.number)
-        made = await off_loop(
-            size, filled_request, content, wanted.parameters, tag, services.settings
+        filled_fields = await off_loop(
+            size, filled_request, content, request.parameters, tag, services.settings
         )
     except Unfit as error:
         parameter = content.parameters.get(error.name)
-        about = f", a parameter of type {parameter.type}" if parameter is not None else ""
+        type_text = f", a parameter of type {parameter.type}" if parameter is not None else ""
         why = str(error)
         if why.startswith(NO_CHOICE) and not sees_choices():
             why = f"{NO_CHOICE} its choices, which this key may not see"
-        detail = f"{error.name:.64}{about} of template {label}: {why}"
+        detail = f"{error.name:.64}{type_text} of template {label}: {why}"
         pointer = f"/parameters/{escape(error.name)}"
         raise ProblemError("validation", detail, pointer=pointer) from None
-    return kind, version.number, _with_options(kind, made, wanted)
+    return kind, version.number, _with_options(kind, filled_fields, request)
 
 
-def _with_options(kind: str, made: dict[str, Any], wanted: wire.FillRequest) -> dict[str, Any]:
+def _with_options(
+    kind: str, filled_fields: dict[str, Any], request: wire.FillRequest
+) -> dict[str, Any]:
     """Applies the options of this one submission: its key and its start time."""
-    if wanted.key is not None:
-        made[{"job": "unique_key", "schedule": "id", "workflow": "key"}[kind]] = wanted.key
-    given = {
+    if request.key is not None:
+        filled_fields[{"job": "unique_key", "schedule": "id", "workflow": "key"}[kind]] = (
+            request.key
+        )
+    start_options = {
         name: value
         for name in ("run_at", "delay_seconds")
-        if (value := getattr(wanted, name)) is not None
+        if (value := getattr(request, name)) is not None
     }
-    if given and kind != "job":
+    if start_options and kind != "job":
         raise ProblemError(
             "validation",
-            f"a {kind} template has no {next(iter(given))}: this option applies only to templates "
-            "of jobs",
-            pointer=f"/{next(iter(given))}",
+            f"a {kind} template has no {next(iter(start_options))}: this option applies only to "
+            "templates of jobs",
+            pointer=f"/{next(iter(start_options))}",
         )
     return {
-        **{k: v for k, v in made.items() if not given or k not in ("run_at", "delay_seconds")},
-        **given,
+        **{
+            k: v
+            for k, v in filled_fields.items()
+            if not start_options or k not in ("run_at", "delay_seconds")
+        },
+        **start_options,
     }
 
 
 @routes.add(
-    "POST", f"{ONE}/preview", "Preview a template with parameter values", need=READ_TENANT,
+    "POST", f"{TEMPLATE_PATH}/preview", "Preview a template with parameter values",
+    need=READ_TENANT,
 )  # fmt: skip
 async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAnswer:
     """The request is validated as it would be when submitted."""
-    kind, version, made = await fill(call)
-    await try_request(call.services, kind, await read_request(call.services, kind, made))
-    return wire.FilledAnswer(kind, version, made)
+    kind, version, filled_fields = await fill(call)
+    await validate_request(
+        call.services, kind, await read_request(call.services, kind, filled_fields)
+    )
+    return wire.FilledAnswer(kind, version, filled_fields)
 
 
 @routes.add(
     "POST",
-    f"{ONE}/submit",
+    f"{TEMPLATE_PATH}/submit",
     "Create a job, a schedule or a workflow from a template",
     need=SUBMIT_JOBS,
     answer=JobView,
     status=201,
-    also=(
+    other_responses=(
         ExtraResponse(201, ScheduleView, "The schedule, for a schedule template"),
         ExtraResponse(201, WorkflowView, "The workflow, for a workflow template"),
         ExtraResponse(200, JobView, "The existing job that already has this `key`"),
@@ -344,12 +360,12 @@ async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAn
     problems=("queue_full", "conflict", "idempotency_mismatch"),
 )
 async def submit_template(call: Call[wire.FillRequest, Query]) -> web.StreamResponse:
-    kind, _, made = await fill(call)
-    request = await read_request(call.services, kind, made)
-    as_asked: Call[Any, Query] = Call(call.services, call.request, call.raw, request, call.query)
-    as_asked.proof = call.proof
+    kind, _, filled_fields = await fill(call)
+    request = await read_request(call.services, kind, filled_fields)
+    inner_call: Call[Any, Query] = Call(call.services, call.request, call.raw, request, call.query)
+    inner_call.proof = call.proof
     if kind == "job":
-        return await job_routes.submit_job(as_asked)
+        return await job_routes.submit_job(inner_call)
     if kind == "schedule":
-        return await schedules.create_schedule(as_asked)
-    return await workflows.submit_workflow(as_asked)
+        return await schedules.create_schedule(inner_call)
+    return await workflows.submit_workflow(inner_call)

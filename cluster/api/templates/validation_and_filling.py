@@ -20,7 +20,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json, escape
 from cluster.api.jobs.description_and_metadata import extras_of
 from cluster.api.jobs.request_to_job_groups import single_job_group
-from cluster.api.schedules.create_and_update import draft
+from cluster.api.schedules.create_and_update import draft_command
 from cluster.api.schedules.request_to_plan import schedule_request
 from cluster.api.workflows.validate_and_plan_steps import plans_of
 from cluster.api.workflows.workflow_routes import require_supported_features
@@ -44,7 +44,7 @@ from quorate.wire.templates import TemplateContent, is_far_too_large, kind_of
 
 T = TypeVar("T")
 
-AT_ONCE_BYTES = 16 << 10  # Larger templates are processed in a thread.
+INLINE_BYTES_MAX = 16 << 10  # Larger templates are processed in a thread.
 DIGEST_BYTES = 6
 _DECODERS = {kind: BodyDecoder(request, optional=False) for kind, request in REQUESTS.items()}
 _read = msgspec.json.Decoder(TemplateContent).decode
@@ -56,7 +56,9 @@ NESTED_JOB_FIELDS = ("steps", "workflow", "undo", "on_success", "on_failure")
 
 async def off_loop(size: int, work: Callable[..., T], *arguments: Any) -> T:
     """Runs `work`, which visits every value of `size` bytes of JSON, without stalling the node."""
-    return work(*arguments) if size <= AT_ONCE_BYTES else await asyncio.to_thread(work, *arguments)
+    return (
+        work(*arguments) if size <= INLINE_BYTES_MAX else await asyncio.to_thread(work, *arguments)
+    )
 
 
 def tag_of(name: str, number: int) -> str:
@@ -110,11 +112,13 @@ def _request_bytes_max(settings: Settings) -> int:
     return min(settings.request_max_bytes, BODY_BYTES_MAX + settings.payload_max_bytes)
 
 
-def check_expanded_size(placed: list[Place], values: dict[str, Any], settings: Settings) -> None:
+def check_expanded_size(
+    placeholders: list[Place], values: dict[str, Any], settings: Settings
+) -> None:
     """Raises ProblemError if the values alone would make too large or too deep a request.
 
     A value is copied to each of its placeholders, so this is computed before anything is built."""
-    counts = Counter(name for name, _ in placed)
+    counts = Counter(name for name, _ in placeholders)
     sizes: dict[str, int] = {}
     for name, count in counts.items():
         text = encode_json(values[name])
@@ -122,33 +126,39 @@ def check_expanded_size(placed: list[Place], values: dict[str, Any], settings: S
             detail = f"the value of {name} is nested too deeply: {NESTED_MAX} levels are allowed"
             raise _ValueProblem("validation", name, detail)
         sizes[name] = count * len(text)
-    if (total := sum(sizes.values())) > (most := _request_bytes_max(settings)):
+    if (total := sum(sizes.values())) > (bytes_max := _request_bytes_max(settings)):
         name = max(sizes, key=sizes.__getitem__)
         detail = (
             f"the template uses {name} {counts[name]} times, so the request would have over "
-            f"{total} bytes; {most} are allowed: pass a shorter value, or use it less often"
+            f"{total} bytes; {bytes_max} are allowed: pass a shorter value, or use it less often"
         )
         raise _ValueProblem("payload_too_large", name, detail)
 
 
 def filled_request(
-    content: TemplateContent, given: dict[str, Any], tag: str, settings: Settings
+    content: TemplateContent, arguments: dict[str, Any], tag: str, settings: Settings
 ) -> dict[str, Any]:
     """Fills the template with these values and adds its tag. Raises Unfit and ProblemError."""
     kind = kind_of(content)
-    tree, values = getattr(content, kind), values_of(content.parameters, given)
+    tree, values = getattr(content, kind), values_of(content.parameters, arguments)
     check_expanded_size(places(tree), values, settings)
-    made = with_references(filled(tree, values), tree, content.parameters, values)
-    if not isinstance(made, dict):
+    filled_fields = with_references(filled(tree, values), tree, content.parameters, values)
+    if not isinstance(filled_fields, dict):
         detail = (
             f"a {kind} must be an object: write its fields, and use parameters for their values"
         )
         raise ProblemError("validation", detail, pointer="")
     # A placeholder that is filled with null counts as a field that was left out.
-    made = {k: v for k, v in made.items() if v is not None or not isinstance(tree.get(k), dict)}
+    filled_fields = {
+        k: v for k, v in filled_fields.items() if v is not None or not isinstance(tree.get(k), dict)
+    }
     if kind != "workflow":
-        return _tagged(made, tag)
-    return {**made, "steps": _tagged_steps(made["steps"], tag)} if "steps" in made else made
+        return _tagged(filled_fields, tag)
+    return (
+        {**filled_fields, "steps": _tagged_steps(filled_fields["steps"], tag)}
+        if "steps" in filled_fields
+        else filled_fields
+    )
 
 
 def _tagged(job: dict[str, Any], tag: str) -> dict[str, Any]:
@@ -174,17 +184,18 @@ def _tagged_steps(steps: Any, tag: str) -> Any:
     return tagged
 
 
-def decoded(kind: str, made: Any) -> Any:
+def decode_request(kind: str, filled_fields: Any) -> Any:
     """Decodes a filled template as a job, schedule or workflow request. Raises ProblemError."""
-    return _DECODERS[kind].decode_json(encode_json(made))
+    return _DECODERS[kind].decode_json(encode_json(filled_fields))
 
 
-async def read_request(services: Services, kind: str, made: Any) -> Any:
-    """Decodes like `decoded`, with the precautions that the node takes for a large request body."""
-    return await _DECODERS[kind].read(encode_json(made), None, services.clock)
+async def read_request(services: Services, kind: str, filled_fields: Any) -> Any:
+    """Decodes like `decode_request`, with the precautions that the node takes for a large request
+    body."""
+    return await _DECODERS[kind].read(encode_json(filled_fields), None, services.clock)
 
 
-async def check(services: Services, content: TemplateContent) -> None:
+async def validate_template(services: Services, content: TemplateContent) -> None:
     """Validates a template by filling it with sample values. Raises ProblemError if the resulting
     request would be refused."""
     kind = kind_of(content)
@@ -192,11 +203,11 @@ async def check(services: Services, content: TemplateContent) -> None:
     samples = {name: each.sample() for name, each in content.parameters.items()}
     size = len(encode_json(content))
     try:
-        made = await off_loop(
+        filled_fields = await off_loop(
             size, filled_request, content, samples, "template:any", services.settings
         )
-        request = await read_request(services, kind, made)
-        await try_request(services, kind, request)
+        request = await read_request(services, kind, filled_fields)
+        await validate_request(services, kind, request)
     except Unfit as error:
         detail = (
             f"{error} (tried with {_abbreviated(samples[error.name])}): give an example that fits"
@@ -211,25 +222,25 @@ async def check(services: Services, content: TemplateContent) -> None:
 def _require_short_samples(content: TemplateContent, settings: Settings) -> None:
     """Refuses a template whose sample values would exceed the request size limit. The sample of a
     text parameter is as long as its `min_length`. Raises ProblemError."""
-    least = sum(each.min_length or 0 for each in content.parameters.values())
-    if least > (most := _request_bytes_max(settings)):
+    bytes_min = sum(each.min_length or 0 for each in content.parameters.values())
+    if bytes_min > (bytes_max := _request_bytes_max(settings)):
         raise ProblemError(
             "payload_too_large",
-            f"the min_length values of the template's parameters add up to {least} bytes, but a "
-            f"request may have only {most}: lower min_length",
+            f"the min_length values of the template's parameters add up to {bytes_min} bytes, but "
+            f"a request may have only {bytes_max}: lower min_length",
             pointer="/parameters",
         )
 
 
-async def try_request(services: Services, kind: str, request: Any) -> None:
+async def validate_request(services: Services, kind: str, request: Any) -> None:
     """Runs all checks of a submission on the request, without submitting it."""
     if kind == "workflow":
         plans = await Slices(services.clock).run(plans_of(request, services.settings))
         require_supported_features(services, request, plans)
         return
     if kind == "schedule" or request.schedule is not None:
-        asked = request if kind == "schedule" else schedule_request(request)
-        await draft(services, asked, "template")
+        schedule = request if kind == "schedule" else schedule_request(request)
+        await draft_command(services, schedule, "template")
         return
     if len(request.tags or ()) > TAGS_MAX:
         raise ProblemError(
@@ -252,8 +263,10 @@ def _locate_error(
     for name, path in places(getattr(content, kind)):
         if len(path) > pointer.count("/"):
             continue
-        at = "".join(f"/{escape(str(step))}" for step in path)
-        if at and (pointer == at or pointer.startswith(f"{at}/")):
+        placeholder_pointer = "".join(f"/{escape(str(step))}" for step in path)
+        if placeholder_pointer and (
+            pointer == placeholder_pointer or pointer.startswith(f"{placeholder_pointer}/")
+        ):
             detail = (
                 f"{problem.detail} (tried with {_abbreviated(samples[name])}): give the "
                 "parameter bounds, choices or an example that fit"
@@ -268,23 +281,26 @@ def _abbreviated(value: Any) -> str:
 
 
 def with_references(
-    made: Any, tree: Any, parameters: Mapping[str, Parameter], values: dict[str, Any]
+    filled_fields: Any, tree: Any, parameters: Mapping[str, Parameter], values: dict[str, Any]
 ) -> Any:
     """Encodes the payloads of a filled-in template that mention a secret, so that only trusted
-    `secret://` texts act as references. `made` is the template `tree` filled with `values`.
+    `secret://` texts act as references. `filled_fields` is the template `tree` filled with
+    `values`.
 
     The template's author wrote the template, its defaults and its choices, so references in them
     are explicit. Anybody may have written the values of the parameters, so those are escaped.
     """
     if references.TEXT not in encode_json([tree, values]):
-        return made
+        return filled_fields
     marker = os.urandom(16).hex()
-    own = {
+    trusted_values = {
         name: _marked(value, marker)
         for name, value in values.items()
         if value == parameters[name].default or parameters[name].choices is not None
     }
-    return _encode_payloads(made, filled(_marked(tree, marker), values | own), marker)
+    return _encode_payloads(
+        filled_fields, filled(_marked(tree, marker), values | trusted_values), marker
+    )
 
 
 def _marked(value: Any, marker: str) -> Any:
@@ -299,7 +315,8 @@ def _encode_payloads(job: Any, marked: Any, marker: str) -> Any:
     author's references carry the marker."""
     if isinstance(job, list):
         return [
-            _encode_payloads(own, other, marker) for own, other in zip(job, marked, strict=True)
+            _encode_payloads(item, marked_item, marker)
+            for item, marked_item in zip(job, marked, strict=True)
         ]
     if not isinstance(job, dict):
         return job

@@ -18,7 +18,7 @@ from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.undo.log import BeginUndo, UndoEntry
 
 # Undoing an action needs the same rights as the action.
-NEEDS: dict[str, Need] = {
+RIGHTS_BY_ACTION: dict[str, Need] = {
     "cancel jobs": SUBMIT_QUEUE,
     "retry jobs": SUBMIT_QUEUE,
     "delete schedule": SUBMIT_QUEUE,
@@ -29,14 +29,14 @@ NEEDS: dict[str, Need] = {
 
 
 UNDO = Header("X-Quorate-Undo", "For one hour, `POST /v1/undo/` with this id reverses the request.")
-ASKED = Header(
+UNDO_REQUEST_HEADER = Header(
     UNDO.name,
     "Send 0 to make the request undoable, or the id from an earlier response to add to that undo.",
     Annotated[str, Meta(pattern="^[0-9]{1,16}$")],
 )
 
 
-class Opened(NamedTuple):
+class UndoHandle(NamedTuple):
     """The id of an undo record, which commands refer to. 0 means that the operation cannot be
     undone."""
 
@@ -51,10 +51,10 @@ class Opened(NamedTuple):
         return {UNDO.name: str(self.id)} if self.id else None
 
 
-NOT_OPENED = Opened(0)
+NO_UNDO = UndoHandle(0)
 
 
-def is_own(entry: UndoEntry) -> bool:
+def is_visible_to_caller(entry: UndoEntry) -> bool:
     """Returns whether the caller may see this undo record. A tenant sees only its own records. A
     queue-scoped key sees only the records that it created, because others may concern other
     queues."""
@@ -65,27 +65,29 @@ def is_own(entry: UndoEntry) -> bool:
 
 
 async def open_undo(
-    services: Services, action: str, jobs: int, before: str | None = None
-) -> Opened:
-    """Creates an undo record, unless `jobs` is 0. `before` is the id that an earlier request of the
-    same operation got; that record is reused."""
+    services: Services, action: str, jobs: int, earlier_id: str | None = None
+) -> UndoHandle:
+    """Creates an undo record, unless `jobs` is 0. `earlier_id` is the id that an earlier request of
+    the same operation got; that record is reused."""
     if not jobs or services.raft.feature_level < LEVEL_10:
-        return NOT_OPENED
-    known = services.raft.state.tables.undo_log.entries.get(int(before or 0))
-    if known is not None and known.action == action and is_own(known):
-        return Opened(known.id)
+        return NO_UNDO
+    entry = services.raft.state.tables.undo_log.entries.get(int(earlier_id or 0))
+    if entry is not None and entry.action == action and is_visible_to_caller(entry):
+        return UndoHandle(entry.id)
     command = BeginUndo(action, SIGNER.get(), PRINCIPAL.get().tenant)
-    return Opened((await propose(services, command)).number)
+    return UndoHandle((await propose(services, command)).number)
 
 
-async def open_undo_if_requested(call: Call[Any, Any], action: str) -> Opened:
+async def open_undo_if_requested(call: Call[Any, Any], action: str) -> UndoHandle:
     """Creates an undo record for a single-job operation if the request's header asks for one. This
     is opt-in, because it costs an extra log entry."""
-    asked = call.request.headers.get(UNDO.name)
-    if asked is not None and not (asked.isascii() and asked.isdigit() and len(asked) <= 16):
+    header_value = call.request.headers.get(UNDO.name)
+    if header_value is not None and not (
+        header_value.isascii() and header_value.isdigit() and len(header_value) <= 16
+    ):
         raise ProblemError(
             "validation",
             f"the header {UNDO.name} must be 0 to make the request undoable, or the undo id from "
             "an earlier response to add the request to that undo",
         )
-    return await open_undo(call.services, action, int(asked is not None), asked)
+    return await open_undo(call.services, action, int(header_value is not None), header_value)

@@ -9,7 +9,7 @@ from asyncio import Future
 from collections.abc import Callable
 
 from cluster.actors.services_for_api import LevelTooLow, NotLeader, Overloaded, Services
-from cluster.api.jobs.durable_step_routes import AFTER_ALL, has_holds, last_own
+from cluster.api.jobs.durable_step_routes import AFTER_LAST_RECORD, has_holds, last_own_record
 from cluster.machine import views
 from cluster.machine.command_results import PerJob, Result
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
@@ -20,24 +20,28 @@ from quorate.wire.frames.from_node import Begun, Saved
 from quorate.wire.frames.from_worker import Begin, Held, Steps
 
 
-def take(
-    services: Services, worker_id: int, frame: Steps | Begin, put: Callable[[bytes], None]
+def handle_frame(
+    services: Services, worker_id: int, frame: Steps | Begin, send_frame: Callable[[bytes], None]
 ) -> None:
-    """Handles one frame. `put` sends the response to the worker."""
+    """Handles one frame. `send_frame` sends the response to the worker."""
     if not services.settings.fast_paths:
-        none = [0] * len(frame.items)
+        zeros = [0] * len(frame.items)
         is_steps = isinstance(frame, Steps)
-        put(
+        send_frame(
             encode(
-                Saved(frame.seq, none) if is_steps else Begun(frame.seq, none, [False] * len(none))
+                Saved(frame.seq, zeros)
+                if is_steps
+                else Begun(frame.seq, zeros, [False] * len(zeros))
             )
         )
     elif isinstance(frame, Steps):
-        _save(services, worker_id, frame, put)
+        _save(services, worker_id, frame, send_frame)
     else:
         starts = [_new_function_facts(services, worker_id, item) for item in frame.items]
-        put(
-            encode(Begun(frame.seq, [created for created, _ in starts], [has for _, has in starts]))
+        send_frame(
+            encode(
+                Begun(frame.seq, [created for created, _ in starts], [holds for _, holds in starts])
+            )
         )
 
 
@@ -55,7 +59,9 @@ def _new_function_facts(services: Services, worker_id: int, item: Held) -> tuple
     return view.created_ms, has_holds(services, view)
 
 
-def _save(services: Services, worker_id: int, frame: Steps, put: Callable[[bytes], None]) -> None:
+def _save(
+    services: Services, worker_id: int, frame: Steps, send_frame: Callable[[bytes], None]
+) -> None:
     now_ms = services.raft.now_ms
     moves = [
         Save(
@@ -71,28 +77,32 @@ def _save(services: Services, worker_id: int, frame: Steps, put: Callable[[bytes
     def answer(proposal: Future[Result]) -> None:
         result = None if proposal.cancelled() or proposal.exception() else proposal.result()
         codes = result.codes if isinstance(result, PerJob) else [1] * len(moves)
-        put(encode(Saved(frame.seq, _numbers(services, moves, codes))))
+        send_frame(encode(Saved(frame.seq, _numbers(services, moves, codes))))
 
     try:
         services.proposer.propose(AdvanceFunctions(worker_id, [*moves])).add_done_callback(answer)
     except (NotLeader, Overloaded, LevelTooLow):
-        put(encode(Saved(frame.seq, [0] * len(moves))))
+        send_frame(encode(Saved(frame.seq, [0] * len(moves))))
 
 
 def _numbers(services: Services, moves: list[Save], codes: list[int]) -> list[int]:
     """Returns the record number of each saved step, or 0. A function sends one frame at a time, so
     these are its last records."""
-    numbers, last = [0] * len(moves), dict[int, int]()
-    room, rows = services.step_capacity, services.raft.state.tables.functions.by_job
-    is_below_watermarks = room.is_below_watermarks
-    for place in range(len(moves) - 1, -1, -1):
-        job_id = moves[place].job_id
+    numbers, last_number_by_job = [0] * len(moves), dict[int, int]()
+    step_capacity, rows = services.step_capacity, services.raft.state.tables.functions.by_job
+    is_below_watermarks = step_capacity.is_below_watermarks
+    for position in range(len(moves) - 1, -1, -1):
+        job_id = moves[position].job_id
         # A frame cannot tell a function to wait for room. The answer to a request does.
-        if codes[place] or (not is_below_watermarks and room.pause_seconds(job_id)):
+        if codes[position] or (not is_below_watermarks and step_capacity.pause_seconds(job_id)):
             continue
         records = rows[job_id].records if job_id in rows else ()
-        if job_id not in last and records and records[-1].kind == COMPLETED:  # the usual case
-            numbers[place] = last[job_id] = len(records)
+        if (
+            job_id not in last_number_by_job and records and records[-1].kind == COMPLETED
+        ):  # the usual case
+            numbers[position] = last_number_by_job[job_id] = len(records)
         else:
-            numbers[place] = last[job_id] = last_own(services, job_id, last.get(job_id, AFTER_ALL))
+            numbers[position] = last_number_by_job[job_id] = last_own_record(
+                services, job_id, last_number_by_job.get(job_id, AFTER_LAST_RECORD)
+            )
     return numbers

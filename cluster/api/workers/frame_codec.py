@@ -33,7 +33,7 @@ from quorate.wire.parsing.trace_context_in_payload import MARK, split_origin
 JOBS_BYTES_MAX = 4 << 20
 READ_BYTES_MAX = 8 << 20  # per frame; workers send less than half of this
 REGISTER_BYTES_MAX = 5 << 20  # room for HELD_MAX attempts, and for all names
-BEGINNING_BYTES, FIELDS_MAX = 1 << 10, 16  # limits for peeking at the start of a frame
+PEEK_BYTES, FIELDS_MAX = 1 << 10, 16  # limits for peeking at the start of a frame
 LARGE_BYTES = 64 << 10  # After decoding a larger frame, yield before handling it.
 LOG_CHARACTERS_MAX = 16_384
 MESSAGE_CHARACTERS_MAX = 10_000
@@ -43,7 +43,7 @@ HELD_AT_ONCE = 2_000
 Results = Completed | Failed | Released
 
 
-def joined(parts: list[Completed]) -> Completed:
+def merge_completed(parts: list[Completed]) -> Completed:
     """Merges several `Completed` frames into one."""
     if len(parts) == 1:
         return parts[0]
@@ -55,15 +55,17 @@ def joined(parts: list[Completed]) -> Completed:
     for part in parts:
         combined.job_ids += part.job_ids
         combined.attempts += part.attempts
-        nothing = [None] * len(part.job_ids)
+        padding = [None] * len(part.job_ids)
         if combined.outputs is not None:
-            combined.outputs += part.outputs or nothing
+            combined.outputs += part.outputs or padding
         if combined.logs is not None:
-            combined.logs += part.logs or nothing
+            combined.logs += part.logs or padding
     return combined
 
 
-PART = 1 << 64  # the `seq` of every part of a split frame but the last; no worker can send it
+PARTIAL_SEQ = (
+    1 << 64
+)  # the `seq` of every part of a split frame but the last; no worker can send it
 
 
 def parts(frame: Results, items_max: int) -> list[Results]:
@@ -71,27 +73,27 @@ def parts(frame: Results, items_max: int) -> list[Results]:
     count = len(frame.job_ids if isinstance(frame, Completed) else frame.items)
     if count <= items_max:
         return [frame]
-    cut: list[Results] = []
+    split_frames: list[Results] = []
     for start in range(0, count, items_max):
         stop = min(start + items_max, count)
         if isinstance(frame, Completed):
-            cut.append(frame.only(list(range(start, stop))))
+            split_frames.append(frame.only(list(range(start, stop))))
         elif isinstance(frame, Failed):
-            cut.append(Failed(frame.seq, frame.items[start:stop]))
+            split_frames.append(Failed(frame.seq, frame.items[start:stop]))
         else:
-            cut.append(Released(frame.seq, frame.items[start:stop]))
-    for part in cut[:-1]:
-        part.seq = PART
-    return cut
+            split_frames.append(Released(frame.seq, frame.items[start:stop]))
+    for part in split_frames[:-1]:
+        part.seq = PARTIAL_SEQ
+    return split_frames
 
 
 def columns_of(frame: Done, items_max: int) -> Iterator[Completed]:
     """Converts a row-wise `Done` frame to columnar `Completed` frames, split as in `parts`."""
     for start in range(0, len(frame.items) or 1, items_max):
         is_last = start + items_max >= len(frame.items)
-        some = frame.items[start : start + items_max]
+        batch = frame.items[start : start + items_max]
         credit = 0 if start else frame.credit
-        yield Completed.of(Done(frame.seq if is_last else PART, some, credit))
+        yield Completed.of(Done(frame.seq if is_last else PARTIAL_SEQ, batch, credit))
 
 
 _decode = msgspec.msgpack.Decoder(Incoming).decode
@@ -135,13 +137,13 @@ def error_of(item: FailedItem) -> AttemptError:
         item.error_type[:LABEL_CHARACTERS_MAX],
         item.error_message[:MESSAGE_CHARACTERS_MAX],
         item.retryable,
-        cut_log(item.log),
+        truncate_log(item.log),
         item.retry_after_ms,
         item.postpones,
     )
 
 
-def held_in_parts(packed: Raw) -> Iterator[list[Attempt]]:
+def decode_running_attempts(packed: Raw) -> Iterator[list[Attempt]]:
     """Decodes the running attempts in a worker's registration, in chunks. Raises BadFrame."""
     text = memoryview(packed)
     parser = msgpack.Unpacker(max_buffer_size=len(text))
@@ -150,8 +152,8 @@ def held_in_parts(packed: Raw) -> Iterator[list[Attempt]]:
         count = parser.read_array_header()
         if count > HELD_MAX:
             raise BadFrame(f"Expected `array` of length <= {HELD_MAX} - at `$[1].running`")
-        for left in range(count, 0, -HELD_AT_ONCE):
-            start, size = int(parser.tell()), min(left, HELD_AT_ONCE)
+        for remaining in range(count, 0, -HELD_AT_ONCE):
+            start, size = int(parser.tell()), min(remaining, HELD_AT_ONCE)
             for _ in range(size):
                 parser.skip()
             part = bytes(text[start : parser.tell()])
@@ -164,7 +166,7 @@ def held_in_parts(packed: Raw) -> Iterator[list[Attempt]]:
 def _peek_header(data: bytes) -> tuple[int, str | None]:
     """Returns a frame's field count and type from its first bytes, without a full decode."""
     parser = msgpack.Unpacker()
-    parser.feed(data[:BEGINNING_BYTES])
+    parser.feed(data[:PEEK_BYTES])
     try:
         count, kind = int(parser.read_array_header()), parser.unpack()
     except (msgpack.UnpackException, ValueError):
@@ -172,7 +174,7 @@ def _peek_header(data: bytes) -> tuple[int, str | None]:
     return count, kind if isinstance(kind, str) else None
 
 
-def cut_log(text: str | None) -> str | None:
+def truncate_log(text: str | None) -> str | None:
     """Truncates a log to its last LOG_CHARACTERS_MAX characters."""
     return text if text is None or len(text) <= LOG_CHARACTERS_MAX else text[-LOG_CHARACTERS_MAX:]
 
@@ -203,7 +205,7 @@ def deferral_frame(rows: list[Assignment], worker_id: int, after_ms: int) -> Fai
         "Quorate release is too old: upgrade the worker to the release of the nodes"
     )
     return Failed(
-        PART,
+        PARTIAL_SEQ,
         [
             FailedItem(
                 row.job_id, row.attempt, "", message, retry_after_ms=after_ms, postpones=True
@@ -213,7 +215,7 @@ def deferral_frame(rows: list[Assignment], worker_id: int, after_ms: int) -> Fai
     )
 
 
-def without_origins(
+def without_trace_context(
     groups: list[HomogeneousJobs], rows: list[Assignment]
 ) -> tuple[list[HomogeneousJobs], list[Assignment]]:
     """Strips the trace context from the payloads, for a worker that does not support it."""
@@ -253,17 +255,17 @@ def _null_as_absent(payload: bytes) -> bytes:
 def rows_of(group: HomogeneousJobs) -> list[Assignment]:
     """Expands a columnar group into one `Assignment` per job."""
     failures = group.failures or [0] * len(group.job_ids)
-    each = zip(group.job_ids, group.attempts, group.payloads, failures, strict=True)
+    job_columns = zip(group.job_ids, group.attempts, group.payloads, failures, strict=True)
     return [
         Assignment(
-            job_id, attempt, group.name, group.queue, payload, group.timeout_ms, 0, failed,
+            job_id, attempt, group.name, group.queue, payload, group.timeout_ms, 0, failure_count,
             group.max_retries,
         )
-        for job_id, attempt, payload, failed in each
+        for job_id, attempt, payload, failure_count in job_columns
     ]  # fmt: skip
 
 
-def in_parts(assignments: list[Assignment]) -> Iterator[list[Assignment]]:
+def split_assignments(assignments: list[Assignment]) -> Iterator[list[Assignment]]:
     """Splits assignments, in order, into lists that each fit in one frame."""
     part: list[Assignment] = []
     size = 0

@@ -17,7 +17,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import (
     decode_cursor,
     encode_cursor,
-    fitting_answers,
+    items_fitting_page,
     parse_worker_id,
 )
 from cluster.api.shared_query_types import WorkersQuery
@@ -45,8 +45,8 @@ def unknown_worker(worker_id: int) -> ProblemError:
 def is_without_key(services: Services, worker_id: int) -> bool:
     """Returns whether API keys are required and this worker has none. Such a worker runs only until
     the grace period ends."""
-    is_on = views.access_activation(services.raft.state) is not None
-    return is_on and services.registry.lacks_key(worker_id)
+    requires_keys = views.access_activation(services.raft.state) is not None
+    return requires_keys and services.registry.lacks_key(worker_id)
 
 
 def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
@@ -54,11 +54,11 @@ def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
     text_id, spec = f"w{view.id}", view.spec
     seen_ms = services.registry.last_seen_ms(view.id)
     blocked_seconds = services.registry.blocked_seconds(view.id)
-    is_there = services.registry.is_connected(view.id) or blocked_seconds is not None
+    is_alive = services.registry.is_connected(view.id) or blocked_seconds is not None
     cpu_cores, memory_bytes = services.registry.usage(view.id)
     if view.draining:
         status = "draining"
-    elif seen_ms is not None and not is_there:
+    elif seen_ms is not None and not is_alive:
         status = "lost"
     else:
         status = "active"
@@ -85,7 +85,7 @@ def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
     )
 
 
-def parse_own(call: Call[Any, Any]) -> int:
+def visible_worker_id(call: Call[Any, Any]) -> int:
     """Returns the worker id in the URL. Raises unknown_worker if the caller may not see it."""
     worker_id = parse_worker_id(call.path("worker_id"))
     if PRINCIPAL.get().queues and not sees_worker(call.services, worker_id):
@@ -108,14 +108,14 @@ async def list_workers(call: Call[None, WorkersQuery]) -> wire.WorkersAnswer:
         call.services.raft.state, after_id, limit + 1, PRINCIPAL.get().visible_queues
     )
     answers = (worker_answer(call.services, view) for view in found[:limit])
-    shown = await fitting_answers(call.services, answers)
-    more = len(shown) < len(found)
-    return wire.WorkersAnswer(shown, encode_cursor(found[len(shown) - 1].id) if more else None)
+    items = await items_fitting_page(call.services, answers)
+    more = len(items) < len(found)
+    return wire.WorkersAnswer(items, encode_cursor(found[len(items) - 1].id) if more else None)
 
 
 @routes.add("GET", "/v1/workers/{worker_id}", "Show a worker", need=READ_QUEUE)
 async def get_worker(call: Call[None, Query]) -> wire.WorkerView:
-    view = find_worker(call.services, parse_own(call))
+    view = find_worker(call.services, visible_worker_id(call))
     return worker_answer(call.services, view)
 
 
@@ -126,7 +126,7 @@ async def get_worker(call: Call[None, Query]) -> wire.WorkerView:
     need=LEAVE,
 )
 async def drain_worker(call: Call[Empty, Query]) -> wire.WorkerView:
-    worker_id = parse_own(call)
+    worker_id = visible_worker_id(call)
     if not await call.services.registry.drain(worker_id):
         raise unknown_worker(worker_id)
     return worker_answer(call.services, find_worker(call.services, worker_id))
@@ -139,7 +139,7 @@ async def drain_worker(call: Call[Empty, Query]) -> wire.WorkerView:
     need=LEAVE,
 )
 async def remove_worker(call: Call[None, Query]) -> None:
-    worker_id = parse_own(call)
+    worker_id = visible_worker_id(call)
     if not await call.services.registry.leave(worker_id):
         raise unknown_worker(worker_id)
 
@@ -159,18 +159,18 @@ RELEASES_MAX = 1_000  # Users choose the names, so only the newest are listed.
 async def list_releases(call: Call[None, Query]) -> ReleasesAnswer:
     """Releases that jobs wait for but no worker has come first. The others follow, starting with
     that of the newest worker. Workers without a release are counted under null."""
-    services, principal, found = call.services, PRINCIPAL.get(), dict[str, Counter[str]]()
+    services, principal, by_release = call.services, PRINCIPAL.get(), dict[str, Counter[str]]()
     state, slices = services.raft.state, Slices(services.clock)
     for row in reversed([*table.first_workers(state, COUNT_MAX)]):
         await slices.step()
         if principal.queues and not all(map(principal.sees, row.spec.queues)):
             continue
-        counts = found.setdefault(row.spec.labels.get(RELEASE, ""), Counter())
+        counts = by_release.setdefault(row.spec.labels.get(RELEASE, ""), Counter())
         counts["workers"] += 1
         counts["draining"] += row.draining
         counts["slots"] += row.spec.slots
         counts["running"] += len(row.running)
-    wanted = dict[str, Counter[str]]()
+    without_workers = dict[str, Counter[str]]()
     for lane in list(services.ready.all_placed()):  # Copy, because lanes change during awaits.
         await slices.step()
         if (
@@ -179,7 +179,12 @@ async def list_releases(call: Call[None, Query]) -> ReleasesAnswer:
             or not principal.sees(lane.queue)
         ):
             continue
-        counts = found[name] if name in found else wanted.setdefault(name, Counter())
+        counts = (
+            by_release[name] if name in by_release else without_workers.setdefault(name, Counter())
+        )
         counts["waiting"] += sum(map(len, lane.lines()))
-    shown = [ReleaseView(name or None, **counts) for name, counts in (wanted | found).items()]
-    return ReleasesAnswer(shown[:RELEASES_MAX])
+    items = [
+        ReleaseView(name or None, **counts)
+        for name, counts in (without_workers | by_release).items()
+    ]
+    return ReleasesAnswer(items[:RELEASES_MAX])

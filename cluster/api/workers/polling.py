@@ -24,11 +24,11 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import on_client_disconnect
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import parse_job_id, parse_worker_id, unknown_job
-from cluster.api.jobs.output_limits import TOO_LARGE, Outputs
+from cluster.api.jobs.output_limits import TOO_LARGE, OutputChecker
 from cluster.api.jobs.request_to_job_groups import to_ms
-from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, cut_log
-from cluster.api.workers.list_and_drain_routes import parse_own, unknown_worker
-from cluster.api.workers.record_cpu_and_memory import measure_end
+from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, truncate_log
+from cluster.api.workers.list_and_drain_routes import unknown_worker, visible_worker_id
+from cluster.api.workers.record_cpu_and_memory import propose_final_measurement
 from cluster.machine import views
 from cluster.machine.durable.cleanup_on_cancel import may_finish
 from cluster.machine.jobs import lifecycle
@@ -63,7 +63,7 @@ routes = Routes("workers")
 NULL_TEXT = Raw(b"null")
 NO_ATTEMPT = 0  # Attempts are numbered from 1.
 # The outcomes that the worker reported itself, so no late report can follow.
-REPORTED = ("failed", "released", "postponed")
+SELF_REPORTED_OUTCOMES = ("failed", "released", "postponed")
 # An assignment must be committed first, so a poll that did not wait would never get a job.
 POLL_SECONDS_MIN = 0.1
 ATTEMPTS_AT_ONCE = 100  # converted between yields
@@ -91,10 +91,10 @@ async def register_worker(call: Call[WorkerRequest, Query]) -> web.Response:
         call.request.remote or "",
         "poll",
     )
-    number = await services.polls.register(spec)
-    services.registry.note_api_key(number, PRINCIPAL.get().id)
-    location = {"Location": f"/v1/workers/w{number}"}
-    return respond(RegisteredAnswer(f"w{number}", ttl_s), 201, location)
+    worker_id = await services.polls.register(spec)
+    services.registry.note_api_key(worker_id, PRINCIPAL.get().id)
+    location = {"Location": f"/v1/workers/w{worker_id}"}
+    return respond(RegisteredAnswer(f"w{worker_id}", ttl_s), 201, location)
 
 
 def assignment_answer(job: Assignment) -> AssignmentAnswer:
@@ -141,10 +141,10 @@ def _checkpoint_of(job: Assignment) -> Raw | UnsetType:
     "Poll for jobs, and wait if none is ready",
     need=WORK,
     forward_timeout_s=90.0,
-    for_client=True,
+    cancels_on_disconnect=True,
 )
 async def poll(call: Call[PollRequest, Query]) -> PollAnswer:
-    worker_id = parse_own(call)
+    worker_id = visible_worker_id(call)
     try:
         wait_s = max(call.body.wait, POLL_SECONDS_MIN)
         on_client_disconnect(call.request, partial(call.services.polls.wake, worker_id))
@@ -165,29 +165,33 @@ async def poll(call: Call[PollRequest, Query]) -> PollAnswer:
     need=REPORT,
 )
 async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
-    worker_id = parse_own(call)
+    worker_id = visible_worker_id(call)
     registry, body = call.services.registry, call.body
     if body.blocked_seconds is not None:
         if not registry.blocked(worker_id, body.blocked_seconds):
             raise unknown_worker(worker_id)
         return HeartbeatAnswer([], [], False)
-    running, over = [await attempts_of(call.services, each) for each in (body.running, body.over)]
+    running, overrunning = [
+        await attempts_of(call.services, each) for each in (body.running, body.over)
+    ]
     try:
         beat = await call.services.polls.heartbeat(worker_id, running)
     except KeyError:
         raise unknown_worker(worker_id) from None
-    registry.overrunning(worker_id, over)
+    registry.set_overrunning(worker_id, overrunning)
     if body.cpu_cores is not None or body.memory_bytes is not None:
         registry.report_usage(worker_id, (body.cpu_cores, body.memory_bytes))
     registry.note_api_key(worker_id, PRINCIPAL.get().id)
-    calls = [each for each in beat.stopping if may_finish(call.services.raft.state, each[0])]
+    may_finish_attempts = [
+        each for each in beat.stopping if may_finish(call.services.raft.state, each[0])
+    ]
     return HeartbeatAnswer(
-        await attempt_answers(call.services, beat.gone),
+        await attempt_answers(call.services, beat.to_cancel),
         await attempt_answers(call.services, beat.stopping),
         beat.drains,
         beat.must_resend,
         await attempt_answers(call.services, beat.woken),
-        await attempt_answers(call.services, calls),
+        await attempt_answers(call.services, may_finish_attempts),
     )
 
 
@@ -206,13 +210,13 @@ def report_of(call: Call[Any, Query]) -> _Report:
     view = views.job(call.services.raft.state, job_id)
     if view is not None and not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
-    named: str | None = call.body.worker_id
-    worker_id = 0 if named is None else parse_worker_id(named)
-    attempt = _own_attempt(call.services, job_id, call.body.attempt, worker_id)
+    worker_id_text: str | None = call.body.worker_id
+    worker_id = 0 if worker_id_text is None else parse_worker_id(worker_id_text)
+    attempt = _reported_attempt(call.services, job_id, call.body.attempt, worker_id)
     return _Report(worker_id, job_id, attempt)
 
 
-def _own_attempt(services: Services, job_id: int, attempt: int | None, worker_id: int) -> int:
+def _reported_attempt(services: Services, job_id: int, attempt: int | None, worker_id: int) -> int:
     """Returns the attempt that a report refers to, which defaults to the running one.
 
     If a worker that was declared lost could still report on an earlier attempt, the request must
@@ -223,7 +227,9 @@ def _own_attempt(services: Services, job_id: int, attempt: int | None, worker_id
     view = views.job(services.raft.state, job_id)
     if view is None or view.state != lifecycle.RUNNING:
         return NO_ATTEMPT
-    reported = [earlier for earlier in view.attempts or () if earlier.outcome in REPORTED]
+    reported = [
+        earlier for earlier in view.attempts or () if earlier.outcome in SELF_REPORTED_OUTCOMES
+    ]
     if worker_id == view.worker_id or (not worker_id and len(reported) == view.attempt - 1):
         return view.attempt
     if worker_id:
@@ -239,7 +245,7 @@ def _own_attempt(services: Services, job_id: int, attempt: int | None, worker_id
 def require_accepted(services: Services, job_id: int, refused: list[int]) -> None:
     if not refused:
         return
-    if not views.is_known(services.raft.state, job_id):
+    if not views.was_issued(services.raft.state, job_id):
         raise unknown_job(job_id)
     raise ProblemError(
         "stale_attempt",
@@ -259,13 +265,15 @@ async def complete(call: Call[CompleteRequest, Query]) -> None:
     request, services = call.body, call.services
     output = None if request.output is UNSET else bytes(request.output)
     worker_id, job_id, attempt = report_of(call)
-    fault = Outputs(services.raft, services.settings.output_max_bytes).fault_of(job_id, output)
+    fault = OutputChecker(services.raft, services.settings.output_max_bytes).fault_of(
+        job_id, output
+    )
     if fault is not None:
         code = "payload_too_large" if fault.code == TOO_LARGE else "validation"
         raise ProblemError(code, fault.message, pointer="/output")
-    measure_end(services, worker_id, job_id, attempt, request)
+    propose_final_measurement(services, worker_id, job_id, attempt, request)
     refused = await services.registry.complete(
-        worker_id, [job_id], [attempt], [output], [cut_log(request.log)]
+        worker_id, [job_id], [attempt], [output], [truncate_log(request.log)]
     )
     require_accepted(services, job_id, refused)
 
@@ -287,11 +295,11 @@ async def fail(call: Call[FailRequest, Query]) -> None:
         request.error_type[:LABEL_CHARACTERS_MAX],
         request.error[:MESSAGE_CHARACTERS_MAX],
         request.retryable,
-        cut_log(request.log),
+        truncate_log(request.log),
         None if request.retry_after_seconds is None else to_ms(request.retry_after_seconds),
         request.postpones,
     )
-    measure_end(services, worker_id, job_id, attempt, request)
+    propose_final_measurement(services, worker_id, job_id, attempt, request)
     refused = await services.registry.fail(worker_id, [error])
     require_accepted(services, job_id, refused)
 
@@ -336,7 +344,7 @@ async def checkpoint(call: Call[CheckpointRequest, Query]) -> None:
     problems=("stale_attempt",),
 )
 async def add_log(call: Call[LogRequest, Query]) -> None:
-    services, text = call.services, cut_log(call.body.text) or ""
+    services, text = call.services, truncate_log(call.body.text) or ""
     worker_id, job_id, attempt = report_of(call)
     refused = services.registry.log(worker_id, [(job_id, attempt, text, call.body.is_all)])
     require_accepted(services, job_id, refused)
@@ -351,18 +359,18 @@ async def add_log(call: Call[LogRequest, Query]) -> None:
 )
 async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
     services, request_body = call.services, call.body
-    board = services.live.streams
+    streams = services.live.streams
     worker_id, job_id, attempt = report_of(call)
     if not services.registry.runs(worker_id, job_id, attempt):
         if request_body.is_last:  # Readers who have all pieces of the ended attempt get no gap.
-            board.note_end(job_id, attempt, request_body.number - 1)
+            streams.note_end(job_id, attempt, request_body.number - 1)
         require_accepted(services, job_id, [job_id])
-    lacking = board.next_of(job_id, attempt)
+    next_expected = streams.next_chunk_number(job_id, attempt)
     if (
-        lacking < request_body.number
+        next_expected < request_body.number
         and (request_body.oldest or request_body.number) < request_body.number
     ):
-        return PiecesAnswer(lacking)
+        return PiecesAnswer(next_expected)
     step = b"" if request_body.step is UNSET else json.format(request_body.step, indent=-1)
     if len(step) > STEP_BYTES_MAX:
         detail = f"the name of a step may have {STEP_BYTES_MAX} bytes at most"
@@ -377,8 +385,8 @@ async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
         request_body.restarts,
         request_body.is_last,
     )
-    board.take(worker_id, [item], services.data_keys)
-    return PiecesAnswer(board.next_of(job_id, attempt))
+    streams.add_chunks(worker_id, [item], services.data_keys)
+    return PiecesAnswer(streams.next_chunk_number(job_id, attempt))
 
 
 @routes.add(
@@ -390,7 +398,7 @@ async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
 )
 async def release(call: Call[ReleaseRequest, Query]) -> None:
     worker_id, job_id, attempt = report_of(call)
-    measure_end(call.services, worker_id, job_id, attempt, call.body)
+    propose_final_measurement(call.services, worker_id, job_id, attempt, call.body)
     refused = await call.services.registry.release(worker_id, [job_id], [attempt])
     require_accepted(call.services, job_id, refused)
 

@@ -13,7 +13,7 @@ from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.jobs.commands import CorrectCost
-from cluster.machine.jobs.keys.rate_limit_cost_correction import loses_places
+from cluster.machine.jobs.keys.rate_limit_cost_correction import would_free_slot
 from quorate.wire.workers import UsedRequest
 
 routes = Routes("workers")
@@ -30,14 +30,14 @@ async def correct_costs(call: Call[UsedRequest, Query]) -> None:
     services, (worker_id, job_id, attempt) = call.services, report_of(call)
     require_level(services.raft.feature_level, LEVEL_6, "costs of jobs need")
     for name, cost in call.body.used.items():
-        if loses_places(services.raft.state, job_id):
+        if would_free_slot(services.raft.state, job_id):
             return  # The estimate remains in effect.
         command = CorrectCost(worker_id, job_id, attempt, with_tenant(name), cost)
         result = await services.proposer.propose(command)
         if result is Rejected.UNKNOWN_KEY:
             text = "the job has no such key: name it in `keys` when you submit it"
             raise ProblemError("validation", text, pointer=f"/used/{name}")
-        if result is Rejected.STALE_ATTEMPT and not views.is_known(services.raft.state, job_id):
+        if result is Rejected.STALE_ATTEMPT and not views.was_issued(services.raft.state, job_id):
             raise unknown_job(job_id)
         if isinstance(result, Rejected):
             raise refusal(result)

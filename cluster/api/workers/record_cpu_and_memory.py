@@ -16,7 +16,7 @@ from quorate.wire.workers import EndRequest
 HELD_MAX = 20_000  # measurements buffered per worker, because their results may never come
 
 
-class _Measures:
+class _MeasurementProposal:
     """A pending proposal of jobs' CPU and memory use. Its `MeasureJobs` command is built just
     before it is appended. Only then is the reporting delay known, which must not be billed to each
     of the attempts that shared a slot.
@@ -49,18 +49,18 @@ class _Measures:
         """Drops the measurements if the proposal fails. No job depends on them."""
 
 
-def measure(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -> None:
+def propose_measurements(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -> None:
     """Proposes the measurements without waiting for the commit."""
     if services.raft.feature_level < COMMAND_LEVELS[MeasureJobs] or not items:
         return
     services.registry.completions.start_new_command()
     try:
-        services.proposer.propose_lazily(_Measures(services.raft, worker_id, items))
+        services.proposer.propose_lazily(_MeasurementProposal(services.raft, worker_id, items))
     except (NotLeader, Overloaded):
         return
 
 
-class StreamMeasures:
+class StreamMeasurements:
     """Proposes the CPU and memory use that one worker connection reports. Measurements of attempts
     that shared a slot are held until the result arrives. Otherwise each attempt would be billed for
     the time in between.
@@ -76,16 +76,16 @@ class StreamMeasures:
         if len(self._held) < HELD_MAX:
             self._held.update((item.job_id, item) for item in items if item.took_ms)
             items = [item for item in items if not item.took_ms]
-        measure(self._services, self._worker_id, items)
+        propose_measurements(self._services, self._worker_id, items)
 
-    def before_ends(self, job_ids: Iterable[int]) -> None:
+    def flush_before_results(self, job_ids: Iterable[int]) -> None:
         """Proposes the held measurements of jobs whose results are about to be proposed."""
         if held := self._held:
             items = [held.pop(job_id) for job_id in job_ids if job_id in held]
-            measure(self._services, self._worker_id, items)
+            propose_measurements(self._services, self._worker_id, items)
 
 
-def measure_end(
+def propose_final_measurement(
     services: Services, worker_id: int, job_id: int, attempt: int, request: EndRequest
 ) -> None:
     """Proposes the measurements in an HTTP request that ends an attempt. A `worker_id` of 0 means
@@ -99,4 +99,4 @@ def measure_end(
             round((each or 0) * 1e3) for each in (request.slotless_seconds, request.took_seconds)
         )
         item = MeasuredItem(job_id, attempt, cpu_us, request.memory_bytes or 0, *times_ms)
-        measure(services, worker_id or job.worker_id, [item])
+        propose_measurements(services, worker_id or job.worker_id, [item])

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from cluster.actors.services_for_api import AttemptError, Overloaded
 from cluster.actors.workers.completion_merging import Report
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.api.jobs.output_limits import Fault, Outputs, fault_of
+from cluster.api.jobs.output_limits import Fault, OutputChecker, fault_of
 from cluster.api.workers import frame_codec
 from cluster.api.workers.frame_codec import Results
-from cluster.api.workers.record_cpu_and_memory import StreamMeasures
+from cluster.api.workers.record_cpu_and_memory import StreamMeasurements
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Ack
 from quorate.wire.frames.from_worker import Completed, Failed, Held, Released
@@ -37,7 +37,7 @@ class ResultCommitter:
         self,
         registry: WorkerRegistry,
         worker_id: int,
-        outputs: Outputs,
+        outputs: OutputChecker,
         send_frame: Callable[[bytes], None],
         on_failure: Callable[[Exception], None],
     ) -> None:
@@ -45,7 +45,9 @@ class ResultCommitter:
         `on_failure` is called once if a commit fails."""
         self.unacknowledged = 0
         self.has_ended = False
-        self.measures: StreamMeasures | None = None  # set once the worker sends measurements
+        self.measurements: StreamMeasurements | None = (
+            None  # set once the worker sends measurements
+        )
         self._registry = registry
         self._worker_id = worker_id
         self._outputs = outputs
@@ -115,8 +117,8 @@ class ResultCommitter:
         if successes is None or self._needs_slow_check(successes):
             self._task = asyncio.create_task(self._commit_in_task(self._in_flight))
             return
-        if self.measures is not None:
-            self.measures.before_ends(successes.job_ids)
+        if self.measurements is not None:
+            self.measurements.flush_before_results(successes.job_ids)
         try:
             self._registry.completions.add(self._build_report(successes))
         except Exception as error:
@@ -124,7 +126,7 @@ class ResultCommitter:
 
     def _build_report(self, successes: Completed) -> Report:
         """Builds a report whose callback is this committer, so `on_applied` follows the commit."""
-        logs = successes.logs and [frame_codec.cut_log(text) for text in successes.logs]
+        logs = successes.logs and [frame_codec.truncate_log(text) for text in successes.logs]
         return Report(
             self._worker_id, successes.job_ids, successes.attempts, successes.outputs, logs, self
         )
@@ -141,7 +143,7 @@ class ResultCommitter:
             stale_ids = [job_id for job_id in ids if job_id in stale] if stale else []
             if self._refused:
                 stale_ids = self._refused + stale_ids
-            if frame.seq == frame_codec.PART:
+            if frame.seq == frame_codec.PARTIAL_SEQ:
                 self._refused = stale_ids or None
             else:
                 self._refused = None
@@ -192,20 +194,20 @@ class ResultCommitter:
         """Commits frames of one type and returns the ids of the rejected jobs."""
         registry, worker_id = self._registry, self._worker_id
         errors: list[AttemptError] = []
-        held: list[Held] = []
+        released: list[Held] = []
         for frame in frames:
-            if self.measures is not None:
-                self.measures.before_ends(frame.ids)
+            if self.measurements is not None:
+                self.measurements.flush_before_results(frame.ids)
             match frame:
                 case Failed():
                     errors += [frame_codec.error_of(item) for item in frame.items]
                 case Released():
-                    held += frame.items
+                    released += frame.items
         if errors:
             return await registry.fail(worker_id, errors)
-        if held:
+        if released:
             return await registry.release(
-                worker_id, [h.job_id for h in held], [h.attempt for h in held]
+                worker_id, [h.job_id for h in released], [h.attempt for h in released]
             )
         successes = _merge_successes(frames)
         return await self._commit_successes(successes) if successes is not None else []
@@ -217,13 +219,17 @@ class ResultCommitter:
         refused = []
         if faults:
             refused = await self._registry.fail(self._worker_id, _errors(successes, faults))
-        rest = self._build_report(
+        valid_report = self._build_report(
             successes.only([i for i in range(len(successes.job_ids)) if i not in faults])
         )
-        if not rest.job_ids:
+        if not valid_report.job_ids:
             return refused
         return refused + await self._registry.complete(
-            rest.worker_id, rest.job_ids, rest.attempts, rest.outputs, rest.logs
+            valid_report.worker_id,
+            valid_report.job_ids,
+            valid_report.attempts,
+            valid_report.outputs,
+            valid_report.logs,
         )
 
     async def _faults(self, successes: Completed) -> dict[int, Fault]:
@@ -244,7 +250,7 @@ class ResultCommitter:
 def _merge_successes(frames: Sequence[Results]) -> Completed | None:
     """Merges the `Completed` frames into one. Returns None if there are no successes."""
     successes = [frame for frame in frames if isinstance(frame, Completed)]
-    combined = frame_codec.joined(successes) if successes else None
+    combined = frame_codec.merge_completed(successes) if successes else None
     return combined if combined is not None and combined.job_ids else None
 
 
@@ -252,7 +258,7 @@ def _errors(successes: Completed, faults: dict[int, Fault]) -> list[AttemptError
     return [
         AttemptError(
             successes.job_ids[i], successes.attempts[i], fault.code, fault.message, False,
-            frame_codec.cut_log(successes.logs[i]) if successes.logs else None,
+            frame_codec.truncate_log(successes.logs[i]) if successes.logs else None,
         )
         for i, fault in faults.items()
     ]  # fmt: skip

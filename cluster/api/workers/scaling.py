@@ -15,13 +15,13 @@ from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
-from cluster.insight.scaling.recommendation_service import Scaling, names_of
+from cluster.insight.scaling.recommendation_service import Scaling, pool_names
 from cluster.insight.scaling.slot_demand import SlotDemand
 from cluster.machine.workers.remembered_pools import PoolKey
 from quorate.wire import scaling as wire
 from quorate.wire.parsing.pool_minimum_schedule import Minimums, parse_minimums
 
-NAMED_MAX = 10  # the most pools that an error message lists
+POOLS_LISTED_MAX = 10  # the most pools that an error message lists
 
 routes = Routes("workers")
 
@@ -44,36 +44,39 @@ async def pools_of(
 ) -> dict[str, SlotDemand]:
     """Returns the needs of the pools whose queues the caller may all see, by pool name."""
     principal, slices = PRINCIPAL.get(), Slices(scaling.clock)
-    seen: dict[PoolKey, SlotDemand] = {}
-    found = await scaling.recommend(target_s, misses_one=misses_one)
-    for (label, queues, tasks), need in found.items():
+    visible: dict[PoolKey, SlotDemand] = {}
+    recommended = await scaling.recommend(target_s, check_worker_changes=misses_one)
+    for (label, queues, tasks), demand in recommended.items():
         await slices.step()
         if all(map(principal.sees, queues)):
-            seen[label, tuple(map(without_tenant, queues)), tasks] = need
-    names = names_of(seen)
-    return {names[key]: seen[key] for key in sorted(seen, key=names.__getitem__)}
+            visible[label, tuple(map(without_tenant, queues)), tasks] = demand
+    names = pool_names(visible)
+    return {names[key]: visible[key] for key in sorted(visible, key=names.__getitem__)}
 
 
-async def _need_of_pool(scaling: Scaling, name: str, target_s: float = 0) -> SlotDemand:
+async def _demand_of_pool(scaling: Scaling, name: str, target_s: float = 0) -> SlotDemand:
     """Returns the need of the pool with this name. Raises unknown_pool or ambiguous_pool."""
     pools = await pools_of(scaling, target_s)
     if name not in pools:  # Its first workers may have just registered.
         pools = await pools_of(scaling, target_s, misses_one=True)
     if name in pools:
         return pools[name]
-    like = [each for each in pools if each.startswith(f"{name}#")]
-    if like:
-        message = (f"several pools are called {name}: say {' or '.join(like[:NAMED_MAX])}, or ") + (
+    candidates = [each for each in pools if each.startswith(f"{name}#")]
+    if candidates:
+        message = (
+            f"several pools are called {name}: say {' or '.join(candidates[:POOLS_LISTED_MAX])}, "
+            "or "
+        ) + (
             "use a key of one tenant, because several tenants use this label"
-            if all(pools[each].pool.key[0] for each in like)
+            if all(pools[each].pool.key[0] for each in candidates)
             else "start the workers of each with `--label pool=NAME`"
         )
         raise ProblemError("ambiguous_pool", message)
-    known = ", ".join([*pools][:NAMED_MAX]) or "none yet"
+    known_pools = ", ".join([*pools][:POOLS_LISTED_MAX]) or "none yet"
     raise ProblemError(
         "unknown_pool",
         f"no workers of a pool {name!r:.250} have ever registered, and no queue of that name has "
-        f"jobs; the known pools are: {known}",
+        f"jobs; the known pools are: {known_pools}",
     )
 
 
@@ -92,20 +95,20 @@ async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
     now = datetime.fromtimestamp(call.services.raft.now_ms / 1000, UTC)
     scaling, target_s = call.services.scaling, call.query.target_seconds or 0
     if call.query.pool is None:
-        pools = every = await pools_of(scaling, target_s)
+        pools = all_pools = await pools_of(scaling, target_s)
     else:
-        pools = {call.query.pool: await _need_of_pool(scaling, call.query.pool, target_s)}
-        every = await pools_of(scaling, target_s)
+        pools = {call.query.pool: await _demand_of_pool(scaling, call.query.pool, target_s)}
+        all_pools = await pools_of(scaling, target_s)
     slots, slices = call.query.worker_slots or 0, Slices(call.services.clock)
     views = list[wire.PoolView]()
-    counted_in: dict[str, str] = {}  # by queue: a pool that serves it and has waiting jobs
-    for name, need in every.items():  # Each queue that was never served counts as a pool.
+    pool_by_queue: dict[str, str] = {}  # by queue: a pool that serves it and has waiting jobs
+    for name, demand in all_pools.items():  # Each queue that was never served counts as a pool.
         await slices.step()
-        counted_in.update(dict.fromkeys(need.pool.key[1] if need.waiting else (), name))
-    for name, need in pools.items():
+        pool_by_queue.update(dict.fromkeys(demand.pool.key[1] if demand.waiting else (), name))
+    for name, demand in pools.items():
         await slices.step()
-        minimum = minimums.at(now, need.lead_ms / 1000) if minimums.periods else 0
-        views.append(view_of(name, need, slots, counted_in, minimum))
+        minimum = minimums.at(now, demand.lead_ms / 1000) if minimums.periods else 0
+        views.append(view_of(name, demand, slots, pool_by_queue, minimum))
     return wire.ScalingAnswer(views)
 
 
@@ -122,38 +125,40 @@ def _minimums(query: ScalingQuery) -> Minimums:
 
 def view_of(
     name: str,
-    need: SlotDemand,
+    demand: SlotDemand,
     worker_slots: int = 0,
-    counted_in: Mapping[str, str] = {},
+    pool_by_queue: Mapping[str, str] = {},
     minimum: int = 0,
 ) -> wire.PoolView:
-    pool, why = need.pool, _explain_need(need, counted_in)
-    slots = max(need.wanted_slots, math.ceil(round(minimum * pool.slots_each(worker_slots), 2)))
+    pool, why = demand.pool, _explain_demand(demand, pool_by_queue)
+    slots = max(
+        demand.wanted_slots, math.ceil(round(minimum * pool.slots_per_worker(worker_slots), 2))
+    )
     if minimum:
         why += f"; minimum at this time of day: {minimum}"
     return wire.PoolView(
         name, [*map(without_tenant, pool.key[1])], slots, pool.slots, pool.busy,
-        max(need.wanted_workers(worker_slots), minimum), pool.workers, round(need.waiting),
-        round(need.due), need.held.total(), sorted(need.held), round(need.work_s, 1),
-        need.lead_ms / 1000, why, round(need.expected_slots), minimum,
+        max(demand.wanted_workers(worker_slots), minimum), pool.workers, round(demand.waiting),
+        round(demand.due), demand.blocked.total(), sorted(demand.blocked), round(demand.work_s, 1),
+        demand.lead_ms / 1000, why, round(demand.expected_slots), minimum,
     )  # fmt: skip
 
 
-def _explain_need(need: SlotDemand, counted_in: Mapping[str, str]) -> str:
-    reasons = [f"busy slots: {need.pool.busy}"] if need.pool.busy else []
-    if need.waiting:
-        reasons.append(f"jobs that wait: {need.waiting:.0f}")
-    if need.due:
-        reasons.append(f"due within {need.lead_ms / 1000:.0f} s: {need.due:.0f}")
-    if need.waiting or need.due:
-        reasons.append(f"work: about {need.work_s:.0f} s")
-    if need.held:
-        reasons.append(f"held by {', '.join(sorted(need.held))}: {need.held.total()}")
-    if round(need.expected_slots):
-        reasons.append(f"slots usually needed at this time: {round(need.expected_slots)}")
-    label, queues, _ = need.pool.key
-    other = next((counted_in[queue] for queue in queues if queue in counted_in), None)
-    if other is not None and not (reasons or label or need.pool.workers):
+def _explain_demand(demand: SlotDemand, pool_by_queue: Mapping[str, str]) -> str:
+    reasons = [f"busy slots: {demand.pool.busy}"] if demand.pool.busy else []
+    if demand.waiting:
+        reasons.append(f"jobs that wait: {demand.waiting:.0f}")
+    if demand.due:
+        reasons.append(f"due within {demand.lead_ms / 1000:.0f} s: {demand.due:.0f}")
+    if demand.waiting or demand.due:
+        reasons.append(f"work: about {demand.work_s:.0f} s")
+    if demand.blocked:
+        reasons.append(f"held by {', '.join(sorted(demand.blocked))}: {demand.blocked.total()}")
+    if round(demand.expected_slots):
+        reasons.append(f"slots usually needed at this time: {round(demand.expected_slots)}")
+    label, queues, _ = demand.pool.key
+    other = next((pool_by_queue[queue] for queue in queues if queue in pool_by_queue), None)
+    if other is not None and not (reasons or label or demand.pool.workers):
         return (
             f"jobs wait in pool {other}, which serves some of the same queues. If that pool "
             "replaced this one, start its workers with `--label pool=NAME`, so that its name no "
@@ -167,13 +172,13 @@ def _explain_need(need: SlotDemand, counted_in: Mapping[str, str]) -> str:
     "/v1/workers/release",
     "Drain some workers of a pool, choosing those that lose the least work",
     need=LEAVE,
-    once=lambda body: body.keep is None,
+    needs_idempotency=lambda body: body.keep is None,
     problems=("unknown_pool", "ambiguous_pool"),
 )
 async def release_workers(call: Call[wire.PoolReleaseRequest, Query]) -> wire.ReleasedAnswer:
     services, body = call.services, call.body
-    key = (await _need_of_pool(services.scaling, body.pool)).pool.key
-    left = await services.scaling.release(key, body.count or 1, keep=body.keep)
+    key = (await _demand_of_pool(services.scaling, body.pool)).pool.key
+    drained = await services.scaling.release(key, body.count or 1, keep=body.keep)
     return wire.ReleasedAnswer(
-        [wire.ReleasedView(f"w{row.id}", row.spec.name, len(row.running)) for row in left]
+        [wire.ReleasedView(f"w{row.id}", row.spec.name, len(row.running)) for row in drained]
     )

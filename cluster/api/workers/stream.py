@@ -19,18 +19,18 @@ from msgspec.structs import replace
 
 from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.actors.workers.registry import SEND_AWAY_S
+from cluster.actors.workers.registry import REDIRECT_DELAY_S
 from cluster.api.access.principals import PRINCIPAL, Keyring, credential_in
 from cluster.api.access.queue_scope import require_this_cell, sees_worker, served_queues
 from cluster.api.access.role_permissions import WORK
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import parse_worker_id
-from cluster.api.jobs.output_limits import Outputs
+from cluster.api.jobs.output_limits import OutputChecker
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.api.workers import frame_codec
 from cluster.api.workers.frame_codec import BadFrame, Results
-from cluster.api.workers.record_cpu_and_memory import StreamMeasures
+from cluster.api.workers.record_cpu_and_memory import StreamMeasurements
 from cluster.api.workers.result_commits import ResultCommitter
 from cluster.machine.durable.cleanup_on_cancel import may_finish
 from cluster.machine.feature_level_support import COMMAND_LEVELS
@@ -125,7 +125,7 @@ class WorkerConnection:
         self._credential = credential_in(request.headers)
         self._prefix = PRINCIPAL.get().prefix
         self._drain_reason = ""  # set when the worker's API key is no longer valid
-        self._sent_goodbye = False
+        self._received_bye = False
         self._accepts_columns = False  # The worker accepts columnar job frames.
         self._accepts_nulls = False  # The worker distinguishes a null payload from none.
         self._accepts_woken = False  # The worker accepts `woken` frames for durable functions.
@@ -149,7 +149,9 @@ class WorkerConnection:
             if rows:
                 self._send_queue.put(frame_codec.encode_jobs(rows))
             return
-        for part in frame_codec.in_parts(rows):  # encoded on sending, to avoid copies in the queue
+        for part in frame_codec.split_assignments(
+            rows
+        ):  # encoded on sending, to avoid copies in the queue
             self._send_queue.put_later(partial(frame_codec.encode_jobs, part))
 
     def _adapt_to_worker(
@@ -162,20 +164,20 @@ class WorkerConnection:
             rows = self._without_functions(rows)
         if self._prefix:
             groups = [replace(each, queue=self._name_in_tenant(each.queue)) for each in groups]
-            rows = [*map(self._in_tenant, rows)]
+            rows = [*map(self._without_tenant_prefix, rows)]
         if not self._accepts_trace_context:
-            groups, rows = frame_codec.without_origins(groups, rows)
+            groups, rows = frame_codec.without_trace_context(groups, rows)
         if not self._accepts_nulls:
             groups, rows = frame_codec.plain_nulls(groups, rows)
         return groups, rows
 
     def _without_functions(self, rows: list[from_node.Assignment]) -> list[from_node.Assignment]:
         """Filters out and postpones jobs with saved steps, which an old worker would run again."""
-        refused = [row for row in rows if row.has_steps]
-        if refused and self._committer is not None:
-            self._committer.add(frame_codec.deferral_frame(refused, self.worker_id, ELSEWHERE_MS))
+        deferred = [row for row in rows if row.has_steps]
+        if deferred and self._committer is not None:
+            self._committer.add(frame_codec.deferral_frame(deferred, self.worker_id, ELSEWHERE_MS))
             seconds = 2 * ELSEWHERE_MS / 1000
-            asyncio.get_running_loop().call_later(seconds, self._refund_credit, len(refused))
+            asyncio.get_running_loop().call_later(seconds, self._refund_credit, len(deferred))
         return [row for row in rows if not row.has_steps]
 
     def _refund_credit(self, credit: int) -> None:
@@ -189,10 +191,16 @@ class WorkerConnection:
         self._send_queue.put(encode(from_node.Cancel(attempts)))
 
     def send_stop(self, attempts: list[Attempt]) -> None:
-        calls = [each for each in attempts if may_finish(self.services.raft.state, each[0])]
+        may_finish_attempts = [
+            each for each in attempts if may_finish(self.services.raft.state, each[0])
+        ]
         # Without such calls the frame has only the fields that it has always had.
         self._send_queue.put(
-            encode(from_node.Stop(attempts, calls) if calls else ("stop", attempts))
+            encode(
+                from_node.Stop(attempts, may_finish_attempts)
+                if may_finish_attempts
+                else ("stop", attempts)
+            )
         )
 
     def send_woken(self, attempts: list[Attempt]) -> None:
@@ -210,7 +218,7 @@ class WorkerConnection:
     def close_moved(self, leader_http: str | None) -> None:
         self._send_queue.close(encode(from_node.Moved(leader_http)))
 
-    def _in_tenant(self, row: from_node.Assignment) -> from_node.Assignment:
+    def _without_tenant_prefix(self, row: from_node.Assignment) -> from_node.Assignment:
         """Removes the worker's tenant prefix from the names in an assignment."""
         logical = row.logical
         if logical is not None:
@@ -223,7 +231,7 @@ class WorkerConnection:
 
     def check_api_key(self) -> bool:
         """Returns whether the connection's API key is still valid, and closes it if not."""
-        if "work" in self._keyring.connected(self._credential).rights:
+        if "work" in self._keyring.connection_principal(self._credential).rights:
             return True
         self._send_queue.close(
             encode(from_node.Error("unauthorized", "this worker's API key is no longer valid"))
@@ -232,11 +240,11 @@ class WorkerConnection:
 
     async def _drain_if_key_ended(self) -> None:
         """Drains the worker if its key has expired or is now required, so that its jobs finish."""
-        who = self._keyring.connected(self._credential)
-        if not self._drain_reason and self._keyring.has_ended(who):
+        principal = self._keyring.connection_principal(self._credential)
+        if not self._drain_reason and self._keyring.has_expired(principal):
             why = (
                 "its key has expired"
-                if who.id
+                if principal.id
                 else "it has no key, and the cluster now requires one"
             )
             self._drain_reason = why
@@ -266,7 +274,7 @@ class WorkerConnection:
                 )
             )
         finally:
-            await self._end(writer)
+            await self._shut_down(writer)
 
     async def _register(self) -> bool:
         """Handles the `register` frame. Returns False if the worker disconnected first."""
@@ -302,38 +310,42 @@ class WorkerConnection:
             round(self._ttl_s * 1000),
             self._address,
         )
-        known_id = 0
+        previous_id = 0
         if offer.worker_id is not None:
             try:
-                known_id = parse_worker_id(offer.worker_id)
+                previous_id = parse_worker_id(offer.worker_id)
             except ProblemError as problem:
                 raise BadFrame(problem.detail) from None
-            if PRINCIPAL.get().queues and not sees_worker(self.services, known_id):
-                known_id = 0
+            if PRINCIPAL.get().queues and not sees_worker(self.services, previous_id):
+                previous_id = 0
         running: list[wire.Attempt] = []
-        for some in frame_codec.held_in_parts(offer.running):
-            running += some
+        for batch in frame_codec.decode_running_attempts(offer.running):
+            running += batch
             await asyncio.sleep(0)
         self._accepts_columns = wire.COLUMNS in offer.speaks
         self._accepts_nulls = wire.NULLS in offer.speaks
         self._accepts_trace_context = wire.ORIGINS in offer.speaks
         self._accepts_woken = wire.WAKING in offer.speaks
-        self.worker_id, drop = await self._registry.register(spec, known_id, running, self)
+        self.worker_id, attempts_to_drop = await self._registry.register(
+            spec, previous_id, running, self
+        )
         self._registry.note_api_key(self.worker_id, PRINCIPAL.get().id)
         self._committer = ResultCommitter(
             self._registry, self.worker_id,
-            Outputs(self.services.raft, self.services.settings.output_max_bytes),
+            OutputChecker(self.services.raft, self.services.settings.output_max_bytes),
             self._send_queue.put, self._on_commit_failed,
         )  # fmt: skip
-        speaks = [each for each in wire.OF_NODES if each in offer.speaks]
+        capabilities = [each for each in wire.OF_NODES if each in offer.speaks]
         if self.services.settings.traces_to and TRACES in offer.speaks:
             seed = seed_of(self.services.raft.consensus.cluster_id)
-            speaks += to_capabilities(seed, round(self.services.settings.traces_part * ALL))
-        welcome = from_node.Registered(f"w{self.worker_id}", self._ttl_s, drop, speaks)
+            capabilities += to_capabilities(seed, round(self.services.settings.traces_part * ALL))
+        welcome = from_node.Registered(
+            f"w{self.worker_id}", self._ttl_s, attempts_to_drop, capabilities
+        )
         self._send_queue.put_first(frame_codec.encode_brief(welcome))
         if wire.MEMBERS in offer.speaks:
             self._send_members()
-            self._member_changes.listen(self._send_members)
+            self._member_changes.add_listener(self._send_members)
         return True
 
     def _send_members(self) -> None:
@@ -358,7 +370,7 @@ class WorkerConnection:
                 await asyncio.sleep(0)
             if frame is not None:
                 await self._handle(frame)
-                if self._sent_goodbye:
+                if self._received_bye:
                     return
 
     async def _handle(self, frame: Incoming) -> None:
@@ -379,25 +391,31 @@ class WorkerConnection:
             case from_worker.Steps() | from_worker.Begin():
                 from cluster.api.workers import durable_step_frames
 
-                durable_step_frames.take(self.services, worker_id, frame, self._send_queue.put)
+                durable_step_frames.handle_frame(
+                    self.services, worker_id, frame, self._send_queue.put
+                )
             case from_worker.Measured():
                 committer = self._committer
                 assert committer is not None
-                committer.measures = committer.measures or StreamMeasures(self.services, worker_id)
-                committer.measures.take(frame.items)
+                committer.measurements = committer.measurements or StreamMeasurements(
+                    self.services, worker_id
+                )
+                committer.measurements.take(frame.items)
             case from_worker.Over():
-                self._registry.overrunning(worker_id, [(i.job_id, i.attempt) for i in frame.items])
+                self._registry.set_overrunning(
+                    worker_id, [(i.job_id, i.attempt) for i in frame.items]
+                )
             case from_worker.Drain():
                 await self._registry.drain(worker_id)
             case from_worker.Heartbeat() | from_worker.Bye():  # A heartbeat only needs to arrive.
-                self._sent_goodbye = isinstance(frame, from_worker.Bye)
+                self._received_bye = isinstance(frame, from_worker.Bye)
             case from_worker.Register():
                 raise BadFrame("a connection may send only one register frame")
 
     async def _on_done(self, frame: from_worker.Done) -> None:
         for part in frame_codec.columns_of(frame, DONE_AT_ONCE):
             await self._on_results(part)
-            if part.seq == frame_codec.PART:
+            if part.seq == frame_codec.PARTIAL_SEQ:
                 await asyncio.sleep(0)
 
     async def _on_live_reports(
@@ -430,7 +448,9 @@ class WorkerConnection:
         if session is None or session.sink is not self:
             return
         try:
-            self.services.live.streams.take(self.worker_id, frame.items, self.services.data_keys)
+            self.services.live.streams.add_chunks(
+                self.worker_id, frame.items, self.services.data_keys
+            )
         except ValueError as error:
             raise BadFrame(str(error)) from None
         self._send_queue.put(encode(from_node.Ack(frame.seq)))
@@ -476,12 +496,12 @@ class WorkerConnection:
         if leader_http is not None:
             self.close_moved(leader_http)
         else:
-            asyncio.get_running_loop().call_later(SEND_AWAY_S, self._close_moved_at_last)
+            asyncio.get_running_loop().call_later(REDIRECT_DELAY_S, self._close_moved_after_wait)
 
-    def _close_moved_at_last(self) -> None:
+    def _close_moved_after_wait(self) -> None:
         self.close_moved(self.services.raft.leader_http)
 
-    async def _end(self, writer: asyncio.Task[None]) -> None:
+    async def _shut_down(self, writer: asyncio.Task[None]) -> None:
         """Commits the received results, notifies the registry and closes the socket."""
         self._member_changes.forget(self._send_members)
         if self._committer is not None:
@@ -491,7 +511,7 @@ class WorkerConnection:
             # Disconnect first. Otherwise the registry would send `moved`, which makes a departing
             # worker reconnect.
             self._registry.disconnected(self.worker_id, self)
-            if self._sent_goodbye:
+            if self._received_bye:
                 with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
                     await self._registry.leave(self.worker_id)
         self._send_queue.close(None)
@@ -512,8 +532,8 @@ class WorkerConnection:
 
 FRAMES_MAX = 10_000
 BYTES_MAX = 64 << 20
-AT_ONCE_BYTES = 16 << 10  # An idle socket accepts this much without blocking.
-PULSE_SLOTS = 16  # timer slots per third of the TTL; connections in one slot wake together
+SEND_NOW_BYTES_MAX = 16 << 10  # An idle socket accepts this much without blocking.
+TICK_SLOTS = 16  # timer slots per third of the TTL; connections in one slot wake together
 CLOSE_SECONDS = 1.0  # for the peer to answer the close
 
 
@@ -533,7 +553,7 @@ class FrameQueue:
         self._wake = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._last_frame_s = self._loop.time()
-        self._sending_s = 0.0  # when the current send started, or 0
+        self._send_started_s = 0.0  # when the current send started, or 0
         self._is_idle = False  # the task waits for something to send
         self._is_quiet = True  # nothing was put since the last pulse
         self._timer: asyncio.TimerHandle | None = None
@@ -542,10 +562,10 @@ class FrameQueue:
         """Sends a small frame at once if the connection is idle, and otherwise queues it."""
         if self.closing:
             return
-        if self._is_idle and len(frame) <= AT_ONCE_BYTES and self._send_now(frame):
+        if self._is_idle and len(frame) <= SEND_NOW_BYTES_MAX and self._send_now(frame):
             return
         if len(self._queue) >= FRAMES_MAX or self._bytes + len(frame) > BYTES_MAX:
-            self._cut_off()
+            self._drop_and_close()
             return
         self._queue.append(frame)
         self._bytes += len(frame)
@@ -567,17 +587,17 @@ class FrameQueue:
         except ConnectionError:
             pass
         sending.close()
-        self._cut_off()  # The worker is gone, or the send blocked unexpectedly.
+        self._drop_and_close()  # The worker is gone, or the send blocked unexpectedly.
         return True
 
-    def put_later(self, make: Callable[[], bytes]) -> None:
+    def put_later(self, build_frame: Callable[[], bytes]) -> None:
         """Queues a function that builds a large frame just before it is sent, to save memory."""
         if self.closing:
             return
         if len(self._queue) >= FRAMES_MAX:
-            self._cut_off()
+            self._drop_and_close()
             return
-        self._queue.append(make)
+        self._queue.append(build_frame)
         self._is_quiet = False
         self._wake.set()
 
@@ -592,16 +612,16 @@ class FrameQueue:
         """Records that a frame arrived from the worker."""
         self._last_frame_s = self._loop.time()
 
-    def close(self, last: bytes | None) -> None:
-        """Send what is queued and `last`, then close the socket. Later calls do nothing."""
+    def close(self, final_frame: bytes | None) -> None:
+        """Send what is queued and `final_frame`, then close the socket. Later calls do nothing."""
         if self.closing:
             return
-        if last is not None:
-            self._queue.append(last)
+        if final_frame is not None:
+            self._queue.append(final_frame)
         self.closing = True
         self._wake.set()
 
-    def _cut_off(self) -> None:
+    def _drop_and_close(self) -> None:
         self._queue.clear()
         self.close(None)
 
@@ -612,7 +632,7 @@ class FrameQueue:
     async def run(self) -> None:
         """Sends frames until the queue is closed or the worker is gone, then closes the socket. A
         worker that reads nothing for a whole TTL counts as gone."""
-        self._timer = self._loop.call_at(self._next_pulse_s(), self._pulse)
+        self._timer = self._loop.call_at(self._next_tick_s(), self._tick)
         try:
             while not self.closing:
                 self._is_idle = True
@@ -627,12 +647,12 @@ class FrameQueue:
             self._timer.cancel()
             await self._close_socket()
 
-    def _pulse(self) -> None:
+    def _tick(self) -> None:
         """Checks the timeouts and sends a heartbeat, three times per TTL. A timer for each frame
         would cost more than the frame."""
         now_s = self._loop.time()
-        if self._sending_s and now_s - self._sending_s > self._ttl_s:
-            self._cut_off()
+        if self._send_started_s and now_s - self._send_started_s > self._ttl_s:
+            self._drop_and_close()
             self._abort()  # unblocks the pending send
         elif self._is_quiet and now_s - self._last_frame_s > self._ttl_s:
             self.close(None)
@@ -640,13 +660,13 @@ class FrameQueue:
             if self._is_quiet:
                 self.put(frame_codec.HEARTBEAT)
             self._is_quiet = True
-        self._timer = self._loop.call_at(self._next_pulse_s(), self._pulse)
+        self._timer = self._loop.call_at(self._next_tick_s(), self._tick)
 
-    def _next_pulse_s(self) -> float:
+    def _next_tick_s(self) -> float:
         """Returns the time of the next pulse: a third of the TTL ahead, rounded down to a shared
         slot so that a thousand workers do not wake the node a thousand times."""
         third_s = self._ttl_s / 3
-        slot_s = third_s / PULSE_SLOTS
+        slot_s = third_s / TICK_SLOTS
         return (self._loop.time() + third_s) // slot_s * slot_s
 
     async def _send(self) -> None:
@@ -658,9 +678,9 @@ class FrameQueue:
                 self._bytes = max(self._bytes - len(frame), 0)
             else:
                 frame = frame()
-            self._sending_s = self._loop.time()
+            self._send_started_s = self._loop.time()
             await self._socket.send_bytes(frame)
-            self._sending_s = 0.0
+            self._send_started_s = 0.0
 
     async def _close_socket(self) -> None:
         try:

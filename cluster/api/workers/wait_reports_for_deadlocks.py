@@ -18,7 +18,7 @@ from cluster.api.access.role_permissions import REPORT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.lookup_and_listing import parse_job_id, require_seen
+from cluster.api.jobs.lookup_and_listing import parse_job_id, require_visible
 from cluster.api.workers.polling import report_of, require_accepted
 from cluster.api.workflows.workflow_routes import find_workflow
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -33,7 +33,7 @@ FIX_ADVICE = (
     "waits. Give the awaited job separate ones, such as its own queue, or use steps of a "
     "workflow"
 )
-PLACES = {
+RESOURCE_TEXTS = {
     "queue": "a place in queue {}",
     "task": "a place for task {}",
     "key": "a place for {}",
@@ -60,7 +60,7 @@ async def tell_wait(call: Call[WaitsRequest, Query]) -> None:
         _record_wait(services, waiter, with_tenant(body.lock), body)
     if body.job_id is not None:
         job_id = parse_job_id(body.job_id)
-        await require_seen(services, job_id)
+        await require_visible(services, job_id)
         _record_wait(services, waiter, job_id, body)
     if body.workflow_id is not None:
         _record_wait(services, waiter, find_workflow(services, body.workflow_id).id, body)
@@ -73,57 +73,64 @@ def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsR
     )
     if body.is_over:
         return
-    circle = DeadlockSearch(state, services.registry, live).find_cycle(waiter, awaited)
-    if not circle:
+    cycle = DeadlockSearch(state, services.registry, live).find_cycle(waiter, awaited)
+    if not cycle:
         return
-    crowd = len(live.awaited)
+    waiting_count = len(live.awaited)
     live.set_awaited(waiter, awaited, is_over=True)
-    slots = [place for place, thing in enumerate(circle) if type(thing) is tuple]
-    if any(not isinstance(circle[place + 1], ExhaustedResource) for place in slots):
+    slot_positions = [position for position, target in enumerate(cycle) if type(target) is tuple]
+    if any(not isinstance(cycle[position + 1], ExhaustedResource) for position in slot_positions):
         raise ProblemError(
             "too_many_waiting",
-            f"job {awaited} cannot get a slot: {crowd} jobs hold all slots while they "
+            f"job {awaited} cannot get a slot: {waiting_count} jobs hold all slots while they "
             "wait for other jobs. Use steps of a workflow or `depends_on`, which wait "
             "without a slot, or add workers",
         )
-    text = "; ".join(_steps(state, [thing for thing in circle if type(thing) is not tuple]))
-    if any(isinstance(thing, ExhaustedResource) for thing in circle):
+    text = "; ".join(
+        _describe_cycle(state, [target for target in cycle if type(target) is not tuple])
+    )
+    if any(isinstance(target, ExhaustedResource) for target in cycle):
         text += f". {FIX_ADVICE}"
     raise ProblemError("lock_circle", f"job {waiter} would wait for ever: {text}")
 
 
-def _steps(state: State, circle: Sequence[WaitTarget]) -> Iterator[str]:
-    for one, other in pairwise(circle):
-        if isinstance(one, (str, PermitRequest)):
+def _describe_cycle(state: State, cycle: Sequence[WaitTarget]) -> Iterator[str]:
+    for source, target in pairwise(cycle):
+        if isinstance(source, (str, PermitRequest)):
             yield (
-                f"job {other} has lock {without_tenant(one if isinstance(one, str) else one.lock)}"
+                f"job {target} has lock "
+                f"{without_tenant(source if isinstance(source, str) else source.lock)}"
             )
             continue
-        if isinstance(one, ExhaustedResource):
-            yield f"job {other} has {'one' if len(one.jobs) > 1 else 'it'}"
+        if isinstance(source, ExhaustedResource):
+            yield f"job {target} has {'one' if len(source.jobs) > 1 else 'it'}"
             continue
-        if isinstance(other, StepJobs):
+        if isinstance(target, StepJobs):
             continue
-        if isinstance(one, StepJobs):
-            yield f"job {other} is a step of workflow {circle[0]}"
+        if isinstance(source, StepJobs):
+            yield f"job {target} is a step of workflow {cycle[0]}"
             continue
-        row = wait_reasons.live_row(state, one) if isinstance(one, int) else None
-        is_begun = row is not None and (
-            row.state == lifecycle.RUNNING or state.tables.functions.is_away(row.id, row.attempt)
+        row = wait_reasons.live_row(state, source) if isinstance(source, int) else None
+        has_started = row is not None and (
+            row.state == lifecycle.RUNNING
+            or state.tables.functions.is_suspended(row.id, row.attempt)
         )
-        if isinstance(other, ExhaustedResource):
-            yield f"job {one} needs {_describe_resource(other)}"
-        elif isinstance(other, PermitRequest):
-            yield f"job {one} needs {other.number} places of lock {without_tenant(other.lock)}"
-        elif isinstance(other, str):
-            yield f"job {one} {'waits for' if is_begun else 'needs'} lock {without_tenant(other)}"
-        elif is_begun:
-            yield f"job {one} waits for job {other}"
+        if isinstance(target, ExhaustedResource):
+            yield f"job {source} needs {_describe_resource(target)}"
+        elif isinstance(target, PermitRequest):
+            yield f"job {source} needs {target.number} places of lock {without_tenant(target.lock)}"
+        elif isinstance(target, str):
+            yield (
+                f"job {source} {'waits for' if has_started else 'needs'} lock "
+                f"{without_tenant(target)}"
+            )
+        elif has_started:
+            yield f"job {source} waits for job {target}"
         else:
-            yield f"job {one} starts after job {other}"
+            yield f"job {source} starts after job {target}"
 
 
-def _describe_resource(taken: ExhaustedResource) -> str:
-    return PLACES.get(taken.kind, f"a place for {taken.kind} {{}}").format(
-        without_tenant(taken.name)
+def _describe_resource(resource: ExhaustedResource) -> str:
+    return RESOURCE_TEXTS.get(resource.kind, f"a place for {resource.kind} {{}}").format(
+        without_tenant(resource.name)
     )

@@ -19,7 +19,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_text
 from cluster.api.schedules.callback_and_lock_conversion import callback_answer
 from cluster.api.workflows.validate_and_plan_steps import plans_of
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobSpec
@@ -54,10 +54,10 @@ def request_of(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
         )  # fmt: skip
     try:
         decoded = msgspec.json.decode(msgspec.json.encode(request), type=WorkflowRequest)
-        again = at_once(plans_of(decoded, Settings(payload_max_bytes=PAYLOAD_BYTES_MAX)))
+        rebuilt_plans = run_to_end(plans_of(decoded, Settings(payload_max_bytes=PAYLOAD_BYTES_MAX)))
     except (ProblemError, msgspec.MsgspecError):
         return None
-    return request if _comparable(again, lambda text: text) == plans else None
+    return request if _comparable(rebuilt_plans, lambda text: text) == plans else None
 
 
 def _nonempty(**fields: Any) -> Fields:
@@ -76,7 +76,7 @@ def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
 
     def callback(stored: Callback | None) -> Callback | None:
         return stored and replace(
-            stored, spec=_anonymous(stored.spec), opening=plain(stored.opening),
+            stored, spec=_without_creator(stored.spec), opening=plain(stored.opening),
             on_success=callback(stored.on_success), on_failure=callback(stored.on_failure),
         )  # fmt: skip
 
@@ -84,7 +84,7 @@ def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
         replace(
             plan,
             # The options of a step that stands for a nested workflow have no effect.
-            spec=JobSpec("") if plan.is_whole else _anonymous(plan.spec),
+            spec=JobSpec("") if plan.is_whole else _without_creator(plan.spec),
             texts=(plain(_payload(plan, plans)),),
             items=plain(plan.items),
             undo=callback(plan.undo),
@@ -95,7 +95,7 @@ def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
     ]
 
 
-def _anonymous(spec: JobSpec) -> JobSpec:
+def _without_creator(spec: JobSpec) -> JobSpec:
     return replace(spec, tags=split_tags(spec)[0])
 
 
@@ -105,8 +105,8 @@ def _payload(plan: StepPlan, plans: Sequence[StepPlan]) -> bytes:
         if source == ITEM:
             parts.append(b'{"$item":true}')
         else:
-            kind, place = (b"output", source) if source >= 0 else (b"outcome", -2 - source)
-            parts.append(b'{"$%b":"%b"}' % (kind, plans[place].id.encode()))
+            kind, step_index = (b"output", source) if source >= 0 else (b"outcome", -2 - source)
+            parts.append(b'{"$%b":"%b"}' % (kind, plans[step_index].id.encode()))
         parts.append(text)
     return b"".join(parts)
 
@@ -125,13 +125,13 @@ def _steps(plans: Sequence[StepPlan], prefix: str) -> list[Fields]:
         if plan.is_whole:
             fields: Fields = {"workflow": _steps(plans, f"{plan.id}.")}
             # The first step of a nested workflow has inherited that workflow's dependencies.
-            waiting = next(each for each in inside if each.id.startswith(f"{plan.id}."))
+            entry_step = next(each for each in inside if each.id.startswith(f"{plan.id}."))
         else:
             fields = _wait(plan, plan.wait) if plan.wait is not None else _job(plan, plans, prefix)
-            waiting = plan
-        after = [edge for edge in waiting.after if plans[edge.step].id.startswith(prefix)]
+            entry_step = plan
+        after = [edge for edge in entry_step.after if plans[edge.step].id.startswith(prefix)]
         edges = [_edge(edge, plans[edge.step].id.removeprefix(prefix)) for edge in after]
-        links = _nonempty(after=edges, join=edges and waiting.join)
+        links = _nonempty(after=edges, join=edges and entry_step.join)
         steps.append({"id": plan.id.removeprefix(prefix), **fields, **links})
     return steps
 
@@ -145,10 +145,10 @@ def _edge(edge: Edge, step_id: str) -> Fields:
 
 def _wait(plan: StepPlan, wait: Wait) -> Fields:
     limit = {"timeout_seconds" if wait.event else "seconds": seconds_or_none(wait.limit_ms)}
-    wanted = _nonempty(
+    wait_for = _nonempty(
         event=wait.event, consume=wait.takes, until=time_text(wait.until_ms), **limit
     )
-    return {"queue": plan.spec.queue, "wait_for": wanted}
+    return {"queue": plan.spec.queue, "wait_for": wait_for}
 
 
 def _job(plan: StepPlan, plans: Sequence[StepPlan], prefix: str) -> Fields:

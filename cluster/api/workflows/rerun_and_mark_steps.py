@@ -40,7 +40,7 @@ from cluster.machine.workflows.compensation import results_tag
 from cluster.machine.workflows.dag_index import Graph
 from cluster.machine.workflows.step_readiness import PAYLOAD_BYTES_MAX
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS_MAX, Workflow
-from cluster.machine.workflows.which_failures_are_handled import BAD
+from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES
 from quorate.wire import workflows as wire
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from quorate.wire.schedules import RerunDatesRequest
@@ -59,16 +59,16 @@ UNCHANGED = "Nothing was changed."
     "/v1/workflows/{workflow_id}/rerun",
     "Clear steps and everything downstream, so that they run again",
     need=SUBMIT_QUEUE,
-    once=lambda body: not body.dry_run,
+    needs_idempotency=lambda body: not body.dry_run,
     problems=("conflict", "feature_level"),
 )
 async def rerun_workflow(call: Call[wire.RerunRequest, Query]) -> wire.RerunAnswer:
     """The other steps keep their results, and the run keeps its logical date. Running jobs of the
     cleared steps are cancelled, and the new jobs start when these have stopped."""
-    flow = _find(call.services, call.path("workflow_id"))
+    workflow = _find(call.services, call.path("workflow_id"))
     for number, step_id in enumerate(call.body.steps):
-        _require_step(flow, step_id, f"/steps/{number}")
-    return await _rerun(call.services, [flow], call.body, [])
+        _require_step(workflow, step_id, f"/steps/{number}")
+    return await _rerun(call.services, [workflow], call.body, [])
 
 
 @routes.add(
@@ -76,7 +76,7 @@ async def rerun_workflow(call: Call[wire.RerunRequest, Query]) -> wire.RerunAnsw
     "/v1/schedules/{schedule_id}/rerun",
     "Clear steps and everything downstream in the runs of a range of dates",
     need=SUBMIT_QUEUE,
-    once=lambda body: not body.dry_run,
+    needs_idempotency=lambda body: not body.dry_run,
     problems=("conflict", "feature_level"),
 )
 async def rerun_dates(call: Call[RerunDatesRequest, Query]) -> wire.RerunAnswer:
@@ -89,10 +89,10 @@ async def rerun_dates(call: Call[RerunDatesRequest, Query]) -> wire.RerunAnswer:
     bound_ms(timezone, request.from_, "/from")  # Both bounds are required, so "" is refused.
     bound_ms(timezone, request.to, "/to")
     period = period_of(timezone, request.from_, request.to)
-    flows, warnings = await _runs_in(services, schedule, period, request)
+    workflows, warnings = await _runs_in(services, schedule, period, request)
     if request.steps:
-        warnings += await _check_steps(services, flows, request)
-    return await _rerun(services, flows, request, warnings)
+        warnings += await _check_steps(services, workflows, request)
+    return await _rerun(services, workflows, request, warnings)
 
 
 @routes.add(
@@ -100,28 +100,28 @@ async def rerun_dates(call: Call[RerunDatesRequest, Query]) -> wire.RerunAnswer:
     "/v1/workflows/{workflow_id}/mark",
     "Mark a step as completed or skipped without running it",
     need=SUBMIT_QUEUE,
-    once=True,
+    needs_idempotency=True,
     problems=("conflict", "feature_level", "payload_too_large"),
 )
 async def mark_step(call: Call[wire.MarkRequest, Query]) -> wire.WorkflowView:
     """Steps that were skipped because of this step are evaluated again, and the workflow continues.
     Later steps that have already run keep their results."""
     services, request, state = call.services, call.body, call.services.raft.state
-    flow = _find(services, call.path("workflow_id"))
-    place = _require_step(flow, request.step, "/step")
+    workflow = _find(services, call.path("workflow_id"))
+    index = _require_step(workflow, request.step, "/step")
     output = b"" if request.output is UNSET else bytes(request.output)
     command = MarkStep(
-        flow.id, request.step, request.status == "skipped", output, PRINCIPAL.get().label
+        workflow.id, request.step, request.status == "skipped", output, PRINCIPAL.get().label
     )
     if output:
-        _check_output(flow, place, command)
-    graph = state.tables.workflows.graphs[flow.id]
-    if marked := rerun_and_mark_steps.steps_to_mark(flow, graph, command):
-        _require_no_obstacle(services, flow, marked)
+        _check_output(workflow, index, command)
+    graph = state.tables.workflows.graphs[workflow.id]
+    if marked := rerun_and_mark_steps.steps_to_mark(workflow, graph, command):
+        _require_changeable(services, workflow, marked)
         if not command.skips:
-            _require_outputs(flow, graph, marked, has_output=bool(output))
+            _require_outputs(workflow, graph, marked, has_output=bool(output))
         await _propose(services, command)
-    return await workflow_answer(services, find_workflow(services, str(flow.id)))
+    return await workflow_answer(services, find_workflow(services, str(workflow.id)))
 
 
 def _find(services: Services, text: str) -> Workflow:
@@ -130,24 +130,24 @@ def _find(services: Services, text: str) -> Workflow:
     return services.raft.state.tables.workflows.by_id[workflow_id]
 
 
-def _require_step(flow: Workflow, step_id: str, pointer: str) -> int:
+def _require_step(workflow: Workflow, step_id: str, pointer: str) -> int:
     """Returns the index of the step with this id. Raises ProblemError if there is none."""
-    ids = [plan.id for plan in flow.plans]
+    ids = [plan.id for plan in workflow.plans]
     if step_id in ids:
         return ids.index(step_id)
     close = get_close_matches(step_id[:100], ids, 1)
-    hint = f"Did you mean {close[0]!r}?" if close else f"Its steps are {_listed(ids)}."
-    raise validation_error(pointer, f"Workflow {flow.id} has no step {step_id[:100]!r}. {hint}")
+    hint = f"Did you mean {close[0]!r}?" if close else f"Its steps are {_join_truncated(ids)}."
+    raise validation_error(pointer, f"Workflow {workflow.id} has no step {step_id[:100]!r}. {hint}")
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_truncated(names: Sequence[str]) -> str:
     more = len(names) - LISTED_MAX
     return ", ".join(names[:LISTED_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-def _require_no_obstacle(services: Services, flow: Workflow, places: Collection[int]) -> None:
-    if why := rerun_and_mark_steps.obstacle(services.raft.state, flow, places):
-        raise ProblemError("conflict", f"Workflow {flow.id} cannot be changed. {why}")
+def _require_changeable(services: Services, workflow: Workflow, indexes: Collection[int]) -> None:
+    if why := rerun_and_mark_steps.refusal_reason(services.raft.state, workflow, indexes):
+        raise ProblemError("conflict", f"Workflow {workflow.id} cannot be changed. {why}")
 
 
 async def _propose(services: Services, command: RerunSteps | MarkStep) -> None:
@@ -173,14 +173,14 @@ async def _runs_in(
 ) -> tuple[list[Workflow], list[str]]:
     """Returns the workflows of a schedule in a range, and warnings about dates that have none."""
     timezone, now_ms = schedule.plan.timezone, services.clock.now_ms()
-    past = min(period.from_ms, now_ms), min(period.until_ms, now_ms)
-    planned, _ = await services.planner.nominals(schedule.plan, schedule.id, *past, RUNS_MAX)
-    records, has_run = [], {}
+    past_range = min(period.from_ms, now_ms), min(period.until_ms, now_ms)
+    planned, _ = await services.planner.nominals(schedule.plan, schedule.id, *past_range, RUNS_MAX)
+    records, runs_by_nominal = [], {}
     if schedule.keep_runs:
         records = [run for run in await latest_runs(services, schedule, period) if run.is_workflow]
     if records and planned:
         first, last = (date_of(planned[at], timezone) for at in (0, -1))
-        has_run = await runs_by_occurrence(services, schedule, first, last)
+        runs_by_nominal = await runs_by_occurrence(services, schedule, first, last)
     tables, principal = services.raft.state.tables, PRINCIPAL.get()
     if not records and schedule.workflow is None:
         detail = "This schedule starts jobs, which have no steps. Backfill the dates instead."
@@ -189,17 +189,20 @@ async def _runs_in(
         raise validation_error(
             "/from", "The schedule has no run in this range. Backfill it to start some."
         )
-    flows = [*filter(None, (tables.workflows.by_id.get(record.run_id) for record in records))]
-    if len(records) > RUNS_MAX or sum(len(flow.steps) for flow in flows) > STEPS_IN_RUNS_MAX:
+    workflows = [*filter(None, (tables.workflows.by_id.get(record.run_id) for record in records))]
+    if (
+        len(records) > RUNS_MAX
+        or sum(len(workflow.steps) for workflow in workflows) > STEPS_IN_RUNS_MAX
+    ):
         raise validation_error(
             "/to",
             f"The range has {len(records):,} runs with "
-            f"{sum(len(flow.steps) for flow in flows):,} steps. "
+            f"{sum(len(workflow.steps) for workflow in workflows):,} steps. "
             f"One rerun can cover {RUNS_MAX:,} runs with "
             f"{STEPS_IN_RUNS_MAX:,} steps in total. Split the range.",
         )
     if principal.queues and not all(
-        principal.sees(plan.spec.queue) for flow in flows for plan in flow.plans
+        principal.sees(plan.spec.queue) for workflow in workflows for plan in workflow.plans
     ):
         raise ProblemError(
             "forbidden",
@@ -208,40 +211,47 @@ async def _runs_in(
         )
 
     def dates(days: Iterable[str]) -> str:
-        return _listed([*dict.fromkeys(days)])
+        return _join_truncated([*dict.fromkeys(days)])
 
     warnings = []
-    wanted = (r for r in records if not request.only_failed or r.state != lifecycle.COMPLETED)
-    if evicted := dates(date_of_run(r) for r in wanted if r.run_id not in tables.workflows.by_id):
+    selected = (r for r in records if not request.only_failed or r.state != lifecycle.COMPLETED)
+    if evicted := dates(date_of_run(r) for r in selected if r.run_id not in tables.workflows.by_id):
         problem = f"The cluster no longer keeps the runs of {evicted}."
-        warnings.append(_unless_ignored(request, problem, "Backfill these dates instead"))
-    if unknown := dates(date_of(each, timezone) for each in planned if each not in has_run):
+        warnings.append(_warn_or_raise(request, problem, "Backfill these dates instead"))
+    if unknown := dates(date_of(each, timezone) for each in planned if each not in runs_by_nominal):
         warnings.append(f"No run is on record for {unknown}. Backfill these dates to run them.")
-    return flows, warnings
+    return workflows, warnings
 
 
 async def _check_steps(
-    services: Services, flows: Sequence[Workflow], request: RerunDatesRequest
+    services: Services, workflows: Sequence[Workflow], request: RerunDatesRequest
 ) -> list[str]:
     """Refuses a step that no run has. Returns a warning if only some runs have all named steps,
     because the definition has changed."""
-    unseen, lacking, slices = set(request.steps), list[str](), Slices(services.clock)
-    for flow in flows:
+    unknown_steps, incomplete_dates, slices = (
+        set(request.steps),
+        list[str](),
+        Slices(services.clock),
+    )
+    for workflow in workflows:
         await slices.step()
-        ids = {plan.id for plan in flow.plans}
-        unseen -= ids
+        ids = {plan.id for plan in workflow.plans}
+        unknown_steps -= ids
         if not ids.issuperset(request.steps):
-            lacking.append(_nominal_time_and_date(flow)[1] or "")
+            incomplete_dates.append(_nominal_time_and_date(workflow)[1] or "")
     for number, step_id in enumerate(request.steps):
-        if flows and step_id in unseen:
-            _require_step(flows[-1], step_id, f"/steps/{number}")
-    if not lacking:
+        if workflows and step_id in unknown_steps:
+            _require_step(workflows[-1], step_id, f"/steps/{number}")
+    if not incomplete_dates:
         return []
-    problem = f"The runs of {_listed([*dict.fromkeys(lacking)])} do not have all of these steps."
-    return [_unless_ignored(request, problem, "Backfill these dates to run the new definition")]
+    problem = (
+        f"The runs of {_join_truncated([*dict.fromkeys(incomplete_dates)])} do not have all "
+        "of these steps."
+    )
+    return [_warn_or_raise(request, problem, "Backfill these dates to run the new definition")]
 
 
-def _unless_ignored(request: wire.RerunRequest, problem: str, advice: str) -> str:
+def _warn_or_raise(request: wire.RerunRequest, problem: str, advice: str) -> str:
     """Returns the problem as a warning if the request accepts it, and raises it otherwise."""
     if not request.ignore_missing:
         raise ProblemError("conflict", f"{problem} {UNCHANGED} {advice}, or set ignore_missing.")
@@ -249,28 +259,35 @@ def _unless_ignored(request: wire.RerunRequest, problem: str, advice: str) -> st
 
 
 async def _rerun(
-    services: Services, flows: Sequence[Workflow], request: wire.RerunRequest, warnings: list[str]
+    services: Services,
+    workflows: Sequence[Workflow],
+    request: wire.RerunRequest,
+    warnings: list[str],
 ) -> wire.RerunAnswer:
     """Checks every workflow, and then clears the steps of all of them with one command."""
     command = RerunSteps((), tuple(request.steps), request.downstream, request.only_failed)
     if isinstance(request, RerunDatesRequest):
         command = replace(command, max_parallel=request.max_parallel)
     runs, slices = list[wire.ClearedRun](), Slices(services.clock)
-    for flow in flows:
+    for workflow in workflows:
         await slices.step()
-        graph = services.raft.state.tables.workflows.graphs.get(flow.id)
+        graph = services.raft.state.tables.workflows.graphs.get(workflow.id)
         if graph is None:
-            raise ProblemError("conflict", f"Workflow {flow.id} is no longer kept. {UNCHANGED}")
-        places = rerun_and_mark_steps.steps_to_clear(flow, graph, command)
-        if not places:
+            raise ProblemError("conflict", f"Workflow {workflow.id} is no longer kept. {UNCHANGED}")
+        indexes = rerun_and_mark_steps.steps_to_clear(workflow, graph, command)
+        if not indexes:
             continue
-        _require_no_obstacle(services, flow, places)
-        warnings += _blocked_steps(flow, set(places))
-        ids = [flow.plans[place].id for place in places]
-        running = [flow.plans[place].id for place in places if flow.steps[place].state == RUNNING]
-        runs.append(wire.ClearedRun(str(flow.id), *_nominal_time_and_date(flow), ids, running))
-        if lost := await _lost_results(services, flow, set(places)):
-            warnings.append(_unless_ignored(request, lost, "Rerun that step too"))
+        _require_changeable(services, workflow, indexes)
+        warnings += _blocked_steps(workflow, set(indexes))
+        ids = [workflow.plans[index].id for index in indexes]
+        running = [
+            workflow.plans[index].id for index in indexes if workflow.steps[index].state == RUNNING
+        ]
+        runs.append(
+            wire.ClearedRun(str(workflow.id), *_nominal_time_and_date(workflow), ids, running)
+        )
+        if lost := await _lost_results(services, workflow, set(indexes)):
+            warnings.append(_warn_or_raise(request, lost, "Rerun that step too"))
     command = replace(command, workflow_ids=tuple(int(run.workflow_id) for run in runs))
     if request.dry_run:
         require_follow_ups(services.raft.state, command)
@@ -283,55 +300,55 @@ async def _rerun(
     return wire.RerunAnswer(request.dry_run, runs, warnings)
 
 
-def _nominal_time_and_date(flow: Workflow) -> tuple[Any, str | None]:
+def _nominal_time_and_date(workflow: Workflow) -> tuple[Any, str | None]:
     """Returns the nominal time and the date of a scheduled run."""
-    if flow.logical is None:
+    if workflow.logical is None:
         return None, None
-    return time_field(flow.logical.nominal_ms), flow.logical.run_date.isoformat()
+    return time_field(workflow.logical.nominal_ms), workflow.logical.run_date.isoformat()
 
 
-def _blocked_steps(flow: Workflow, cleared: set[int]) -> Iterator[str]:
+def _blocked_steps(workflow: Workflow, cleared: set[int]) -> Iterator[str]:
     """Yields a warning for each cleared step that needs a failed step which is not cleared."""
-    for place in sorted(cleared):
-        plan = flow.plans[place]
+    for index in sorted(cleared):
+        plan = workflow.plans[index]
         for edge in plan.after if plan.join in (0, len(plan.after)) else ():
-            state = flow.steps[edge.step].state
+            state = workflow.steps[edge.step].state
             is_needed = edge.on == "success" and not edge.at_least
-            if is_needed and edge.step not in cleared and state in BAD:
+            if is_needed and edge.step not in cleared and state in FAILED_STATES:
                 yield (
-                    f"Step {plan.id} of workflow {flow.id} will be skipped, because step "
-                    f"{flow.plans[edge.step].id} is {lifecycle.STATUS[state]} and is not rerun."
+                    f"Step {plan.id} of workflow {workflow.id} will be skipped, because step "
+                    f"{workflow.plans[edge.step].id} is {lifecycle.STATUS[state]} and is not rerun."
                 )
                 break
 
 
-def _sources(flow: Workflow, places: Collection[int]) -> set[int]:
+def _sources(workflow: Workflow, indexes: Collection[int]) -> set[int]:
     """Returns the steps whose results these steps receive, also through nested workflows."""
-    found = {source for place in places for source in flow.plans[place].sources()}
-    for place in reversed(range(len(flow.plans))):
-        if place in found and flow.plans[place].is_whole:
-            found.update(flow.plans[place].sources())
+    found = {source for index in indexes for source in workflow.plans[index].sources()}
+    for index in reversed(range(len(workflow.plans))):
+        if index in found and workflow.plans[index].is_whole:
+            found.update(workflow.plans[index].sources())
     return found
 
 
-async def _lost_results(services: Services, flow: Workflow, cleared: set[int]) -> str:
+async def _lost_results(services: Services, workflow: Workflow, cleared: set[int]) -> str:
     """Describes the first input of the cleared steps that is no longer available, or returns "".
 
     A workflow keeps the outputs that its steps receive. But the output of a map step only names the
     tag of its jobs, and the items' results are in the job history."""
     retention_ms = services.settings.history_retention_days * DAY_MS
-    readers = [place for place in cleared if flow.plans[place].has_job]
-    for place in sorted(_sources(flow, readers) - cleared):
-        plan, step = flow.plans[place], flow.steps[place]
+    readers = [index for index in cleared if workflow.plans[index].has_job]
+    for index in sorted(_sources(workflow, readers) - cleared):
+        plan, step = workflow.plans[index], workflow.steps[index]
         if not step.completed:
             continue
         is_expired = 0 < retention_ms < services.raft.state.now_ms - step.started_ms
         await services.raft.between_entries()
-        tag = results_tag(flow, plan)
+        tag = results_tag(workflow, plan)
         if is_expired or not await services.history.list("completed", tag=tag, limit=1):
             return (
                 f"The job history no longer has the item results of step {plan.id} in workflow "
-                f"{flow.id}, which a cleared step may read."
+                f"{workflow.id}, which a cleared step may read."
             )
     return ""
 
@@ -339,8 +356,8 @@ async def _lost_results(services: Services, flow: Workflow, cleared: set[int]) -
 # -- marks ---------------------------------------------------------------------------------------
 
 
-def _check_output(flow: Workflow, place: int, command: MarkStep) -> None:
-    plan, output = flow.plans[place], command.output
+def _check_output(workflow: Workflow, index: int, command: MarkStep) -> None:
+    plan, output = workflow.plans[index], command.output
     if command.skips:
         raise validation_error("/output", "A skipped step has no output. Leave `output` out.")
     if plan.is_whole:
@@ -360,31 +377,33 @@ def _check_output(flow: Workflow, place: int, command: MarkStep) -> None:
         raise validation_error(
             "/output", f"The output is nested too deeply: {NESTED_MAX} levels are allowed."
         )
-    for later in flow.plans:
-        if later.each == place and not output.startswith(b"["):
+    for later in workflow.plans:
+        if later.each == index and not output.startswith(b"["):
             raise validation_error(
                 "/output", f"The output must be a list, because step {later.id} iterates it."
             )
 
 
-def _require_outputs(flow: Workflow, graph: Graph, marked: set[int], *, has_output: bool) -> None:
+def _require_outputs(
+    workflow: Workflow, graph: Graph, marked: set[int], *, has_output: bool
+) -> None:
     """Raises ProblemError if manually marking these steps would let a later step run with null in
     place of an output that it reads.
     """
-    released = rerun_and_mark_steps.steps_after_mark(flow, graph, marked)
-    passed_over = set(marked)  # the marked steps, and the unsuccessful steps that they depend on
-    for place in reversed(range(len(flow.plans))):
-        for edge in flow.plans[place].after if place in passed_over else ():
-            if flow.steps[edge.step].state != lifecycle.COMPLETED:
-                passed_over.add(edge.step)
+    released = rerun_and_mark_steps.steps_after_mark(workflow, graph, marked)
+    bypassed = set(marked)  # the marked steps, and the unsuccessful steps that they depend on
+    for index in reversed(range(len(workflow.plans))):
+        for edge in workflow.plans[index].after if index in bypassed else ():
+            if workflow.steps[edge.step].state != lifecycle.COMPLETED:
+                bypassed.add(edge.step)
     for later in sorted(released):
-        reader = flow.plans[later]
+        reader = workflow.plans[later]
         if reader.is_whole and later not in graph.outcome_needed:
             continue
         conditions = (edge.step for edge in reader.after if edge.when is not None)
-        for place in sorted(passed_over & {*reader.inputs, reader.each, *conditions}):
-            plan, state = flow.plans[place], flow.steps[place].state
-            if place in marked:
+        for index in sorted(bypassed & {*reader.inputs, reader.each, *conditions}):
+            plan, state = workflow.plans[index], workflow.steps[index].state
+            if index in marked:
                 is_timer = plan.wait is not None and not plan.wait.event
                 if not (has_output or is_timer or plan.is_group):
                     raise validation_error(
@@ -392,7 +411,7 @@ def _require_outputs(flow: Workflow, graph: Graph, marked: set[int], *, has_outp
                         f"Step {reader.id} reads the output of step {plan.id}. Mark step "
                         f"{plan.id} with an `output`, which may be null.",
                     )
-            elif state != lifecycle.SKIPPED and all(edge.step != place for edge in reader.after):
+            elif state != lifecycle.SKIPPED and all(edge.step != index for edge in reader.after):
                 raise ProblemError(
                     "conflict",
                     f"Step {reader.id} reads the output of step {plan.id}, which has not "

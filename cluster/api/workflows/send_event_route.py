@@ -13,7 +13,7 @@ from cluster.api.access.role_permissions import SUBMIT_JOBS
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal
-from cluster.api.hooks.event_rules import matching, rules_for, start_jobs, start_late
+from cluster.api.hooks.event_rules import matching, rules_for, start_for_new_rules, start_jobs
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.job_dependencies import require_links
@@ -27,13 +27,13 @@ from cluster.api.jobs.write_route_helpers import (
     request_key,
 )
 from cluster.machine import published_event_table
-from cluster.machine.base.tenant_table_shares import full_text
+from cluster.machine.base.tenant_table_shares import table_full_message
 from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
-from cluster.machine.workflows.event_delivery import answered_before, has_room
+from cluster.machine.workflows.event_delivery import has_room, stored_result
 from quorate.wire import events as wire
 from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
 from quorate.wire.parsing.job_fields import Label
@@ -41,7 +41,9 @@ from quorate.wire.parsing.stored_secret_references import quoted
 
 routes = Routes("workflows")
 
-SHORTER_TTL = "Send events with a shorter ttl, or with ttl 0 if nothing waits for them later."
+SHORTER_TTL_ADVICE = (
+    "Send events with a shorter ttl, or with ttl 0 if nothing waits for them later."
+)
 
 
 @routes.add(
@@ -50,7 +52,7 @@ SHORTER_TTL = "Send events with a shorter ttl, or with ttl 0 if nothing waits fo
     "Send an event to the steps that wait for it, and start the jobs of matching rules",
     need=SUBMIT_JOBS,
     answer=wire.SentEvent,
-    places={"name": Label},
+    path_parameters={"name": Label},
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("conflict", "feature_level", "queue_full", "idempotency_mismatch"),
 )
@@ -62,19 +64,19 @@ async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
     require_links(services)
     payload, ttl_ms, key = _payload(call), to_ms(call.body.ttl_seconds), _key(call)
     # The state machine checks this, too, but a repetition must not start the job of a new rule.
-    if key.key and (before := answered_before(state, key.key, key.fingerprint)) is not None:
-        if isinstance(before, Rejected):
-            raise refusal(before)
-        return _answer(name, before, before.job_ids)
+    if key.key and (earlier := stored_result(state, key.key, key.fingerprint)) is not None:
+        if isinstance(earlier, Rejected):
+            raise refusal(earlier)
+        return _answer(name, earlier, earlier.job_ids)
     rules = rules_for(services, name)
-    starting = matching(services, rules, payload)
+    matching_rules = matching(services, rules, payload)
     # The jobs start first, because a full queue refuses the event as a whole. If the leader fails
     # after that, the repetition finds the jobs by its key and delivers the event.
-    if starting and key.key not in state.tables.requests:
-        _count_jobs(call, len(starting) * len(payload))
+    if matching_rules and key.key not in state.tables.requests:
+        _count_jobs(call, len(matching_rules) * len(payload))
         if ttl_ms:
             await _require_room(services, name, len(payload))
-    job_ids = [*map(int, await start_jobs(services, starting, name, payload, key))]
+    job_ids = [*map(int, await start_jobs(services, matching_rules, name, payload, key))]
     command = SendEvent(name, payload, ttl_ms)
     if services.raft.feature_level >= LEVEL_12:
         command = PublishEvent(name, payload, ttl_ms, key.key, key.fingerprint, key.ttl_ms, job_ids)
@@ -83,15 +85,15 @@ async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
         return _answer(name, result, result.job_ids)
     assert isinstance(result, Delivered)
     event = Event(name, payload, result.expires_ms - ttl_ms, result.expires_ms)
-    return _answer(name, result, [*job_ids, *await start_late(services, rules, event)])
+    return _answer(name, result, [*job_ids, *await start_for_new_rules(services, rules, event)])
 
 
 def _payload(call: Call[wire.EventRequest, Query]) -> bytes:
     settings = call.services.settings
     payload = quoted(payload_of(call.body.payload, settings))
-    if len(payload) > (most := settings.output_max_bytes):
+    if len(payload) > (bytes_max := settings.output_max_bytes):
         text = (
-            f"an event may have at most {most} bytes, like a job's result: store the data "
+            f"an event may have at most {bytes_max} bytes, like a job's result: store the data "
             "elsewhere and send a reference"
         )
         raise ProblemError("payload_too_large", text, pointer="/payload")
@@ -108,9 +110,9 @@ def _key(call: Call[wire.EventRequest, Query]) -> RequestKey:
 def _count_jobs(call: Call[wire.EventRequest, Query], job_bytes: int) -> None:
     """Counts the request and the payloads of the jobs that it starts as one submission."""
     submissions, principal = call.request.app[SUBMISSIONS], PRINCIPAL.get()
-    own_bytes = call.request.content_length or len(call.raw)
-    submissions.refund(principal, own_bytes)
-    submissions.count(call.services, principal, own_bytes + job_bytes)
+    request_bytes = call.request.content_length or len(call.raw)
+    submissions.refund(principal, request_bytes)
+    submissions.count(call.services, principal, request_bytes + job_bytes)
 
 
 async def _require_room(services: Services, name: str, payload_bytes: int) -> None:
@@ -134,27 +136,27 @@ def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
     if rejected is Rejected.FULL and state.level < LEVEL_12:
         return refusal(rejected, about=SendEvent(name, b"", 0))
     if rejected is Rejected.FULL and not state.tables.events.has_room_for_name(state, name):
-        text = full_text(
+        text = table_full_message(
             "event names",
             published_event_table.EVENTS_MAX,
             published_event_table.EVENTS_SHARE,
-            SHORTER_TTL,
+            SHORTER_TTL_ADVICE,
         )
     elif rejected is Rejected.FULL:
-        text = full_text(
+        text = table_full_message(
             "bytes of events",
             published_event_table.BYTES_MAX,
             published_event_table.BYTES_SHARE,
-            SHORTER_TTL,
+            SHORTER_TTL_ADVICE,
         )
     elif rejected is Rejected.BACKLOGS_FULL:
         things = "bytes of events that durable functions have yet to receive"
-        advice = f"Let the functions catch up, or cancel them. {SHORTER_TTL}"
-        text = full_text(things, retention.BYTES_MAX, retention.BYTES_SHARE, advice)
+        advice = f"Let the functions catch up, or cancel them. {SHORTER_TTL_ADVICE}"
+        text = table_full_message(things, retention.BYTES_MAX, retention.BYTES_SHARE, advice)
     elif rejected is Rejected.BACKLOG_FULL:
         row = state.tables[Backlogs].by_name.get(name)
         reader = 0 if row is None else retention.slow_reader(state, row)
-        advice = f"Let job {reader} catch up, or cancel it." if reader else SHORTER_TTL
+        advice = f"Let job {reader} catch up, or cancel it." if reader else SHORTER_TTL_ADVICE
         text = (
             f"The events named {without_tenant(name)!r} that durable functions have yet to "
             "receive have "

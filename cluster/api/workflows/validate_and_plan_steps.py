@@ -26,7 +26,7 @@ from cluster.api.jobs.request_to_job_groups import (
 )
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
-from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, Wait, outcome_of
+from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, Wait, outcome_ref
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.settings import Settings
 from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
@@ -48,14 +48,14 @@ from quorate.wire.workflows import (
 _REFERENCE = re.compile(
     rb'\{\s*"\$(?:(output|outcome)"\s*:\s*"([A-Za-z0-9_.-]+)"|item"\s*:\s*true)\s*\}'
 )
-_PLACE = re.compile(r"/steps/(\d+)(.*)", re.DOTALL)
-_LEFT_OVER = re.compile(rb'[{,]\s*"\$(output|outcome|item)"\s*:')
+_STEP_POINTER = re.compile(r"/steps/(\d+)(.*)", re.DOTALL)
+_MALFORMED_REFERENCE = re.compile(rb'[{,]\s*"\$(output|outcome|item)"\s*:')
 EDGES_MAX = 10_000
 _text_of = msgspec.json.Decoder(str | list[msgspec.Raw]).decode
 
 
 def plans_of(
-    request: WorkflowRequest, settings: Settings, fill: Substitute | None = None
+    request: WorkflowRequest, settings: Settings, fill: FillDefaults | None = None
 ) -> Steps[tuple[StepPlan, ...]]:
     """Returns the step plans in dependency order. `fill` adds the options that tasks declare. This
     generator yields wherever other work may run. Raises ProblemError."""
@@ -64,7 +64,7 @@ def plans_of(
     try:
         plans = yield from _plans(flattened, settings)
     except ProblemError as problem:
-        found = _PLACE.match(problem.pointer or "")
+        found = _STEP_POINTER.match(problem.pointer or "")
         if found is None:
             raise
         problem.pointer = flattened[int(found[1])].pointer + found[2]
@@ -96,83 +96,87 @@ def _plans(flattened: Sequence[FlattenedStep], settings: Settings) -> Steps[tupl
             f"the steps of a workflow may have at most {EDGES_MAX} entries in `after` in total: "
             "add an intermediate step that waits for many steps, and depend on that step",
         )
-    places: dict[str, int] = {}
-    for place, request in enumerate(requests):
-        require_pattern(names[request.id], STEP_ID, STEP_ID_RULE, f"/steps/{place}/id")
-        if request.id in places:
+    position_by_id: dict[str, int] = {}
+    for position, request in enumerate(requests):
+        require_pattern(names[request.id], STEP_ID, STEP_ID_RULE, f"/steps/{position}/id")
+        if request.id in position_by_id:
             raise validation_error(
-                f"/steps/{place}/id",
-                f"step ids must be unique, but step {places[request.id]} has this id, too",
+                f"/steps/{position}/id",
+                f"step ids must be unique, but step {position_by_id[request.id]} has this id, too",
             )
-        places[request.id] = place
-    groups = {request.id for request in requests if request.each is not UNSET}
+        position_by_id[request.id] = position
+    fan_out_steps = {request.id for request in requests if request.each is not UNSET}
     edges: list[list[AfterRequest]] = []
-    for place, request in enumerate(requests):
-        edges.append(_edges(request, place, places, groups))
+    for position, request in enumerate(requests):
+        edges.append(_edges(request, position, position_by_id, fan_out_steps))
         yield
-    order = yield from _order(requests, edges, places)
-    number = {requests[place].id: n for n, place in enumerate(order)}
-    before: list[int] = []  # For each step, a bit set of its ancestors.
+    order = yield from _topological_order(requests, edges, position_by_id)
+    index_by_id = {requests[position].id: n for n, position in enumerate(order)}
+    ancestors: list[int] = []  # For each step, a bit set of its ancestors.
     plans: list[StepPlan] = []
-    for place in order:
+    for position in order:
         yield
-        request, after = requests[place], edges[place]
-        bits = 0
+        request, after = requests[position], edges[position]
+        ancestor_bits = 0
         for edge in after:
-            bits |= before[number[edge.step]] | 1 << number[edge.step]
-        before.append(bits)
+            ancestor_bits |= ancestors[index_by_id[edge.step]] | 1 << index_by_id[edge.step]
+        ancestors.append(ancestor_bits)
         try:
-            plans.append(_plan(request, after, number, bits, names, settings))
+            plans.append(_plan(request, after, index_by_id, ancestor_bits, names, settings))
         except ProblemError as problem:
-            raise problem.with_pointer_prefix(f"/steps/{place}") from None
-    return tuple(_with_urgency(_with_thresholds(plans)))
+            raise problem.with_pointer_prefix(f"/steps/{position}") from None
+    return tuple(_with_inherited_priority(_with_thresholds(plans)))
 
 
-def _with_urgency(plans: Sequence[StepPlan]) -> Iterator[StepPlan]:
+def _with_inherited_priority(plans: Sequence[StepPlan]) -> Iterator[StepPlan]:
     """Raises each step's priority to that of its most urgent dependent (priority inheritance)."""
-    urgency = [PRIORITY_MAX if plan.wait is not None else plan.spec.priority for plan in plans]
-    for place in reversed(range(len(plans))):
-        for edge in plans[place].after:
-            urgency[edge.step] = min(urgency[edge.step], urgency[place])
-    for plan, priority in zip(plans, urgency, strict=True):
+    priorities = [PRIORITY_MAX if plan.wait is not None else plan.spec.priority for plan in plans]
+    for position in reversed(range(len(plans))):
+        for edge in plans[position].after:
+            priorities[edge.step] = min(priorities[edge.step], priorities[position])
+    for plan, priority in zip(plans, priorities, strict=True):
         spec = replace(plan.spec, priority=priority)
         yield replace(plan, spec=spec) if plan.wait is None and spec != plan.spec else plan
 
 
 def _edges(
-    request: StepRequest, place: int, places: dict[str, int], groups: set[str]
+    request: StepRequest, position: int, position_by_id: dict[str, int], fan_out_steps: set[str]
 ) -> list[AfterRequest]:
     after = [AfterRequest(a) if isinstance(a, str) else a for a in request.after]
     for n, edge in enumerate(after):
-        if edge.step not in places:
-            raise validation_error(f"/steps/{place}/after/{n}", _unknown(edge.step, places))
-        if edge.at_least and edge.step not in groups:
+        if edge.step not in position_by_id:
+            raise validation_error(
+                f"/steps/{position}/after/{n}", _unknown_step_text(edge.step, position_by_id)
+            )
+        if edge.at_least and edge.step not in fan_out_steps:
             detail = f"step {edge.step!r} has no `each`, so there are no items to count"
-            raise validation_error(f"/steps/{place}/after/{n}/at_least", detail)
-        require_rules(edge, f"/steps/{place}/after/{n}")
-    each = _fan_out_source(request, place)
+            raise validation_error(f"/steps/{position}/after/{n}/at_least", detail)
+        require_rules(edge, f"/steps/{position}/after/{n}")
+    each = _fan_out_source(request, position)
     if isinstance(each, str):
-        if each not in places:
-            raise validation_error(f"/steps/{place}/each", _unknown(each, places))
+        if each not in position_by_id:
+            raise validation_error(
+                f"/steps/{position}/each", _unknown_step_text(each, position_by_id)
+            )
         if not any(edge.step == each for edge in after):
             after.append(AfterRequest(each))
     if isinstance(request.join, int) and request.join > len(after):
         raise validation_error(
-            f"/steps/{place}/join",
+            f"/steps/{position}/join",
             f"`join` is too large: it is {request.join}, but the number of steps that this step "
             f"waits for is {len(after)}",
         )
     return after
 
 
-def _unknown(step: str, places: dict[str, int]) -> str:
+def _unknown_step_text(step: str, position_by_id: dict[str, int]) -> str:
     from difflib import get_close_matches
 
-    close = get_close_matches(step, places, 1)
+    close = get_close_matches(step, position_by_id, 1)
     return f"no step has the id {step!r}" + (f": did you mean {close[0]!r}?" if close else "")
 
 
-def _fan_out_source(request: StepRequest, place: int) -> str | bytes | None:
+def _fan_out_source(request: StepRequest, position: int) -> str | bytes | None:
     """Returns the step's `each`: the id of another step, a list as JSON, or None."""
     if request.each is UNSET:
         return None
@@ -180,38 +184,41 @@ def _fan_out_source(request: StepRequest, place: int) -> str | bytes | None:
         found = _text_of(request.each)
     except msgspec.ValidationError:
         raise validation_error(
-            f"/steps/{place}/each", "`each` is not valid: give a list, or the id of a step"
+            f"/steps/{position}/each", "`each` is not valid: give a list, or the id of a step"
         ) from None
     return found if isinstance(found, str) else bytes(request.each)
 
 
-def _order(
-    requests: Sequence[StepRequest], edges: list[list[AfterRequest]], places: dict[str, int]
+def _topological_order(
+    requests: Sequence[StepRequest], edges: list[list[AfterRequest]], position_by_id: dict[str, int]
 ) -> Steps[list[int]]:
     """Sorts the steps topologically, keeping the request's order where possible. Refuses cycles."""
-    graph = {place: {places[edge.step] for edge in after} for place, after in enumerate(edges)}
+    graph = {
+        position: {position_by_id[edge.step] for edge in after}
+        for position, after in enumerate(edges)
+    }
     yield
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
         cycle: list[int] = error.args[1]
-        names = " -> ".join(requests[place].id for place in cycle)
+        names = " -> ".join(requests[position].id for position in cycle)
         detail = f"these steps wait for each other: {names}"
         raise validation_error(f"/steps/{cycle[0]}/after", detail) from None
     yield
     followers: dict[int, list[int]] = {}
-    for place, earlier in graph.items():
-        for other in earlier:
-            followers.setdefault(other, []).append(place)
-    left = {place: len(earlier) for place, earlier in graph.items()}
-    ready = [place for place, count in left.items() if not count]
+    for position, predecessors in graph.items():
+        for other in predecessors:
+            followers.setdefault(other, []).append(position)
+    in_degree = {position: len(predecessors) for position, predecessors in graph.items()}
+    ready = [position for position, count in in_degree.items() if not count]
     heapify(ready)
     order: list[int] = []
     while ready:
-        order.append(place := heappop(ready))
-        for follower in followers.get(place, ()):
-            left[follower] -= 1
-            if not left[follower]:
+        order.append(position := heappop(ready))
+        for follower in followers.get(position, ()):
+            in_degree[follower] -= 1
+            if not in_degree[follower]:
                 heappush(ready, follower)
     return order
 
@@ -219,27 +226,27 @@ def _order(
 def _plan(
     request: StepRequest,
     after: list[AfterRequest],
-    number: dict[str, int],
-    before: int,
+    index_by_id: dict[str, int],
+    ancestors: int,
     names: Mapping[str, str],
     settings: Settings,
 ) -> StepPlan:
     if request.wait_for is not None:
-        return _waiting(request, after, number)
+        return _wait_plan(request, after, index_by_id)
     spec = spec_of(request, settings)
     require_queue(spec.queue)
     each = _fan_out_source(request, 0)
     payload = definition_payload(request, settings)
     if request.payload is UNSET and request.command is None:
         payload = _default_payload(after, each is not None, names)
-    texts, inputs = _split_payload(payload, number, before, each is not None)
+    texts, inputs = _split_payload(payload, index_by_id, ancestors, each is not None)
     return StepPlan(
         request.id,
         spec,
         texts,
         inputs,
-        *_joined(request, after, number),
-        number[each] if isinstance(each, str) else None,
+        *_edges_and_join(request, after, index_by_id),
+        index_by_id[each] if isinstance(each, str) else None,
         each if isinstance(each, bytes) else b"",
         request.max_parallel or 0,
         (),
@@ -252,15 +259,17 @@ def _plan(
     )
 
 
-def _joined(
-    request: StepRequest, after: list[AfterRequest], number: dict[str, int]
+def _edges_and_join(
+    request: StepRequest, after: list[AfterRequest], index_by_id: dict[str, int]
 ) -> tuple[tuple[Edge, ...], int]:
     """Returns the step's incoming edges, and how many must be satisfied (0 means all)."""
     join = request.join if isinstance(request.join, int) else int(request.join == "any")
     # `join` does not count the implicit edge of `each`.
     if join and len(after) > len(request.after):
         join = min(join + 1, len(after))
-    edges = tuple(Edge(number[e.step], e.on, e.at_least or 0, _condition(e.when)) for e in after)
+    edges = tuple(
+        Edge(index_by_id[e.step], e.on, e.at_least or 0, _condition(e.when)) for e in after
+    )
     return edges, join if after else 0
 
 
@@ -268,7 +277,9 @@ def _condition(when: WhenRequest | None) -> Condition | None:
     return None if when is None else Condition(when.pointer, when.op, when.value)
 
 
-def _waiting(request: StepRequest, after: list[AfterRequest], number: dict[str, int]) -> StepPlan:
+def _wait_plan(
+    request: StepRequest, after: list[AfterRequest], index_by_id: dict[str, int]
+) -> StepPlan:
     """Builds the plan of a `wait_for` step, which runs no job."""
     wait = request.wait_for
     assert wait is not None
@@ -278,7 +289,8 @@ def _waiting(request: StepRequest, after: list[AfterRequest], number: dict[str, 
     until_ms = 0 if wait.until is None else max(instant_ms(wait.until, "/wait_for/until"), 1)
     limit_ms = to_ms(wait.timeout_seconds or wait.seconds or 0)
     return StepPlan(
-        request.id, JobSpec("wait_for", queue), (b"",), (), *_joined(request, after, number),
+        request.id, JobSpec("wait_for", queue), (b"",), (),
+        *_edges_and_join(request, after, index_by_id),
         wait=Wait(event, limit_ms, until_ms, wait.consume),
     )  # fmt: skip
 
@@ -303,11 +315,11 @@ def _default_payload(after: list[AfterRequest], has_item: bool, names: Mapping[s
 
 
 def _split_payload(
-    payload: bytes, number: dict[str, int], before: int, has_item: bool
+    payload: bytes, index_by_id: dict[str, int], ancestors: int, has_item: bool
 ) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
     """Splits a payload at its references. Returns the literal parts and what each reference
     means."""
-    texts, inputs, at = [], [], 0
+    texts, inputs, offset = [], [], 0
     for found in _REFERENCE.finditer(payload):
         kind, name = found.groups()
         if kind is None:
@@ -319,20 +331,20 @@ def _split_payload(
                 )
             inputs.append(ITEM)
         else:
-            step = number.get(name.decode())
+            step = index_by_id.get(name.decode())
             if step is None:
-                raise validation_error("/payload", _unknown(name.decode(), number))
-            if not before >> step & 1:
+                raise validation_error("/payload", _unknown_step_text(name.decode(), index_by_id))
+            if not ancestors >> step & 1:
                 detail = (
                     f"step {name.decode()!r} may not have finished when this step starts: add "
                     "it to `after`"
                 )
                 raise validation_error("/payload", detail)
-            inputs.append(step if kind == b"output" else outcome_of(step))
-        texts.append(payload[at : found.start()])
-        at = found.end()
-    texts.append(payload[at:])
-    if any(_LEFT_OVER.search(text) for text in texts):
+            inputs.append(step if kind == b"output" else outcome_ref(step))
+        texts.append(payload[offset : found.start()])
+        offset = found.end()
+    texts.append(payload[offset:])
+    if any(_MALFORMED_REFERENCE.search(text) for text in texts):
         detail = (
             'write a reference as {"$output": "step"}, {"$outcome": "step"} or {"$item": '
             "true}, with no other fields in that object"
@@ -364,9 +376,9 @@ def _with_thresholds(plans: list[StepPlan]) -> list[StepPlan]:
 # and takes its outcome from them. Cancellation, retry and undo therefore need not know about
 # nesting.
 
-_NAMED = re.compile(rb'(\{\s*"\$(?:output|outcome)"\s*:\s*")([A-Za-z0-9_.-]+)("\s*\})')
+_STEP_REFERENCE = re.compile(rb'(\{\s*"\$(?:output|outcome)"\s*:\s*")([A-Za-z0-9_.-]+)("\s*\})')
 Job = TypeVar("Job", StepRequest, UndoRequest)
-Substitute = Callable[[Any], Any]  # Adds the task's declared options to a step or an undo.
+FillDefaults = Callable[[Any], Any]  # Adds the task's declared options to a step or an undo.
 
 
 class FlattenedStep(NamedTuple):
@@ -380,12 +392,12 @@ class FlattenedStep(NamedTuple):
 
 
 def flatten_steps(
-    request: WorkflowRequest, fill: Substitute | None = None
+    request: WorkflowRequest, fill: FillDefaults | None = None
 ) -> Steps[list[FlattenedStep]]:
     """Returns all steps flattened, with their inherited options. This generator yields wherever
     other work may run, because hundreds of nested workflows take a second. Raises ProblemError."""
     flattened: list[FlattenedStep] = []
-    for each in _steps(request.steps, "/steps", "", {}, request, fill):
+    for each in _flatten(request.steps, "/steps", "", {}, request, fill):
         flattened.append(each)
         if len(flattened) > STEPS_MAX:
             raise validation_error(
@@ -395,45 +407,49 @@ def flatten_steps(
     return flattened
 
 
-def _steps(
+def _flatten(
     steps: Sequence[StepRequest],
     pointer: str,
     prefix: str,
-    outer: Mapping[str, str],
+    outer_ids: Mapping[str, str],
     owner: WorkflowRequest | StepRequest,
-    fill: Substitute | None,
+    fill: FillDefaults | None,
 ) -> Iterator[FlattenedStep]:
-    own = {step.id: prefix + step.id for step in steps}
-    known = {**outer, **own}
-    for place, given in enumerate(steps):
-        at = f"{pointer}/{place}"
-        require_rules(given, at)
-        after = tuple(_renamed(edge, prefix) for edge in given.after)
-        each, source = given.each, _source(given)
+    local_ids = {step.id: prefix + step.id for step in steps}
+    full_ids = {**outer_ids, **local_ids}
+    for position, original in enumerate(steps):
+        step_pointer = f"{pointer}/{position}"
+        require_rules(original, step_pointer)
+        after = tuple(_prefixed_edge(edge, prefix) for edge in original.after)
+        each, source = original.each, _fan_out_step_id(original)
         if source:
             each = Raw(b'"%b"' % (prefix + source).encode())
-        payload = given.payload
+        payload = original.payload
         if payload is not UNSET:
-            payload = Raw(_NAMED.sub(lambda found: _with_new_name(found, known), bytes(payload)))
+            payload = Raw(
+                _STEP_REFERENCE.sub(lambda found: _with_new_name(found, full_ids), bytes(payload))
+            )
         step = replace(
-            _with_inherited(given, owner, fill),
-            id=own[given.id],
+            _with_inherited(original, owner, fill),
+            id=local_ids[original.id],
             after=after,
             each=each,
             payload=payload,
-            undo=None if given.undo is None else _with_inherited(given.undo, owner, fill),
+            undo=None if original.undo is None else _with_inherited(original.undo, owner, fill),
         )
         if step.workflow is None:
-            yield FlattenedStep(step, given.id, at)
+            yield FlattenedStep(step, original.id, step_pointer)
             continue
         if prefix.count(".") >= NESTED_MAX:
             raise validation_error(
-                at, f"workflows are nested too deeply: {NESTED_MAX} levels are allowed"
+                step_pointer, f"workflows are nested too deeply: {NESTED_MAX} levels are allowed"
             )
-        yield from _nested_steps(step, given.id, at, known, fill)
+        yield from _nested_steps(step, original.id, step_pointer, full_ids, fill)
 
 
-def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest, fill: Substitute | None) -> Job:
+def _with_inherited(
+    job: Job, owner: WorkflowRequest | StepRequest, fill: FillDefaults | None
+) -> Job:
     """Adds the workflow's priority and keys to a step or an undo. The job's own values win over the
     workflow's, and the workflow's win over the task's declared values."""
     own_keys = job.keys or {}
@@ -448,14 +464,14 @@ def _nested_steps(
     sub_workflow: StepRequest,
     own_id: str,
     pointer: str,
-    known: Mapping[str, str],
-    fill: Substitute | None,
+    full_ids: Mapping[str, str],
+    fill: FillDefaults | None,
 ) -> Iterator[FlattenedStep]:
     assert sub_workflow.workflow is not None
     inner, prefix = sub_workflow.workflow, f"{sub_workflow.id}."
-    for each in _steps(inner, f"{pointer}/workflow", prefix, known, sub_workflow, fill):
+    for each in _flatten(inner, f"{pointer}/workflow", prefix, full_ids, sub_workflow, fill):
         step = each.step
-        if step.after or _source(step):
+        if step.after or _fan_out_step_id(step):
             yield each
             continue
         runs_plainly = step.each is UNSET and step.command is None and step.wait_for is None
@@ -463,12 +479,14 @@ def _nested_steps(
             step = replace(step, payload=sub_workflow.payload)
         yield each._replace(step=replace(step, after=sub_workflow.after, join=sub_workflow.join))
     ids = [step.id for step in inner]
-    followed = {edge if isinstance(edge, str) else edge.step for s in inner for edge in s.after}
-    followed |= {_source(step) for step in inner}
-    ends = [step_id for step_id in ids if step_id not in followed]
-    references = [b'{"$output":"%b%b"}' % (prefix.encode(), end.encode()) for end in ends]
+    with_dependents = {
+        edge if isinstance(edge, str) else edge.step for s in inner for edge in s.after
+    }
+    with_dependents |= {_fan_out_step_id(step) for step in inner}
+    leaf_ids = [step_id for step_id in ids if step_id not in with_dependents]
+    references = [b'{"$output":"%b%b"}' % (prefix.encode(), end.encode()) for end in leaf_ids]
     payload = references[0] if len(references) == 1 else b"{%b}" % b",".join(
-        b'"%b":%b' % (end.encode(), text) for end, text in zip(ends, references, strict=True)
+        b'"%b":%b' % (end.encode(), text) for end, text in zip(leaf_ids, references, strict=True)
     )  # fmt: skip
     step = StepRequest(
         id=sub_workflow.id,
@@ -481,13 +499,13 @@ def _nested_steps(
     yield FlattenedStep(step, own_id, pointer, is_whole=True)
 
 
-def _source(step: StepRequest) -> str:
+def _fan_out_step_id(step: StepRequest) -> str:
     """Returns the id of the step whose output this step fans out over, or ""."""
     text = b"" if isinstance(step.each, UnsetType) else bytes(step.each)
     return text[1:-1].decode() if text.startswith(b'"') else ""
 
 
-def _renamed(edge: str | AfterRequest, prefix: str) -> str | AfterRequest:
+def _prefixed_edge(edge: str | AfterRequest, prefix: str) -> str | AfterRequest:
     if isinstance(edge, str):
         return prefix + edge
     return replace(edge, step=prefix + edge.step)

@@ -93,7 +93,7 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     need=SUBMIT_JOBS,
     answer=wire.WorkflowView,
     status=201,
-    also=(
+    other_responses=(
         ExtraResponse(200, wire.WorkflowView, "The existing workflow that already has this `key`"),
     ),
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
@@ -116,14 +116,14 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
         command = SubmitDatedWorkflow(**msgspec.structs.asdict(command), logical=logical)
     result: Submitted
     try:
-        wanted = Counter(plan.spec.queue for plan in plans if plan.has_job)
-        admit(services, wanted)
-        async with reserve_job_quota(services, len(plans), wanted):
+        jobs_by_queue = Counter(plan.spec.queue for plan in plans if plan.has_job)
+        admit(services, jobs_by_queue)
+        async with reserve_job_quota(services, len(plans), jobs_by_queue):
             result = await propose(services, command)
     except ProblemError as problem:
-        if (answered := await earlier_result_if_full(services, key, problem)) is None:
+        if (earlier := await earlier_result_if_full(services, key, problem)) is None:
             raise
-        result = answered
+        result = earlier
     headers = {"Location": f"/v1/workflows/{result.first}"}
     if result.replayed:
         headers.update(REPLAYED)
@@ -173,8 +173,10 @@ def require_supported_features(
 ) -> None:
     """Raises ProblemError if the workflow needs a higher feature level, or has a condition on an
     encrypted output."""
-    judged = {edge.step for plan in plans for edge in plan.after if edge.when is not None}
-    if judged or request.timeout_seconds:
+    conditioned_steps = {
+        edge.step for plan in plans for edge in plan.after if edge.when is not None
+    }
+    if conditioned_steps or request.timeout_seconds:
         message = "conditions on outputs, and timeouts of workflows, need"
         require_level(services.raft.feature_level, LEVEL_7, message)
     if request.logical_time is not None:
@@ -184,8 +186,8 @@ def require_supported_features(
         require_level(services.raft.feature_level, LEVEL_9, message)
     if any(plan.wait is not None and plan.wait.takes for plan in plans):
         require_level(services.raft.feature_level, LEVEL_9, "steps that consume events need")
-    for step in map(plans.__getitem__, judged):
-        if services.data_keys.sealing(step.spec.queue) is not None:
+    for step in map(plans.__getitem__, conditioned_steps):
+        if services.data_keys.cipher_for_sealing(step.spec.queue) is not None:
             raise ProblemError(
                 "validation",
                 f"the output of step {step.id!r} is encrypted, so a condition cannot read it: "
@@ -198,16 +200,16 @@ async def list_workflows(call: Call[None, WorkflowsQuery]) -> Page[wire.Workflow
     query = call.query
     items: list[wire.WorkflowSummary] = []
     before_id, state = decode_cursor(query.cursor), call.services.raft.state
-    seen, slices = PRINCIPAL.get().visible_queues, Slices(call.services.clock)
+    visible_queues, slices = PRINCIPAL.get().visible_queues, Slices(call.services.clock)
     since_ms = round(query.since.timestamp() * 1000) if query.since else 0
     until_ms = round(query.until.timestamp() * 1000) if query.until else math.inf
-    for view in views.workflows(state, before_id, query.status, query.name, seen):
+    for view in views.workflows(state, before_id, query.status, query.name, visible_queues):
         await slices.step()
         if view is None or not since_ms <= view.created_ms < until_ms:
             continue
         if query.schedule and view.schedule_id != with_tenant(query.schedule):
             continue
-        if (summary := _listed(call.services, view, query)) is None:
+        if (summary := _list_entry(call.services, view, query)) is None:
             continue
         if len(items) == query.limit:
             return Page(items, encode_cursor(int(items[-1].id)))
@@ -215,7 +217,7 @@ async def list_workflows(call: Call[None, WorkflowsQuery]) -> Page[wire.Workflow
     return Page(items, None)
 
 
-def _listed(
+def _list_entry(
     services: Services, view: views.WorkflowSummary, query: WorkflowsQuery
 ) -> wire.WorkflowSummary | None:
     """Returns a workflow's entry in the list, or None if `template` or `search` excludes it."""
@@ -273,7 +275,9 @@ async def get_workflow(call: Call[None, WaitQuery]) -> wire.WorkflowView:
 )
 async def cancel_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
     view = find_workflow(call.services, call.path("workflow_id"))
-    return await _change(call.services, view.id, CancelWorkflow(view.id, "cancelled by a client"))
+    return await _propose_change(
+        call.services, view.id, CancelWorkflow(view.id, "cancelled by a client")
+    )
 
 
 @routes.add(
@@ -281,7 +285,7 @@ async def cancel_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
     "/v1/workflows/{workflow_id}/retry",
     "Retry the steps that did not complete, and the steps that depend on them",
     need=SUBMIT_QUEUE,
-    once=True,
+    needs_idempotency=True,
     problems=("conflict",),
 )
 async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.WorkflowView:
@@ -289,7 +293,7 @@ async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.W
     failed_only = call.body.failed_only
     steps = sum(not failed_only or step.status != "completed" for step in view.steps)
     async with reserve_job_quota(call.services, steps):
-        return await _change(call.services, view.id, RetryWorkflow(view.id, failed_only))
+        return await _propose_change(call.services, view.id, RetryWorkflow(view.id, failed_only))
 
 
 @routes.add(
@@ -301,7 +305,7 @@ async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.W
 )
 async def pause_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
     view = find_workflow(call.services, call.path("workflow_id"))
-    return await _change(call.services, view.id, PauseWorkflow(view.id))
+    return await _propose_change(call.services, view.id, PauseWorkflow(view.id))
 
 
 @routes.add(
@@ -313,7 +317,7 @@ async def pause_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
 )
 async def resume_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
     view = find_workflow(call.services, call.path("workflow_id"))
-    return await _change(call.services, view.id, PauseWorkflow(view.id, paused=False))
+    return await _propose_change(call.services, view.id, PauseWorkflow(view.id, paused=False))
 
 
 REFUSALS = {
@@ -324,7 +328,7 @@ REFUSALS = {
 }
 
 
-async def _change(
+async def _propose_change(
     services: Services, workflow_id: int, command: CancelWorkflow | RetryWorkflow | PauseWorkflow
 ) -> wire.WorkflowView:
     require_follow_ups(services.raft.state, command)
@@ -337,11 +341,11 @@ async def _change(
         )
         raise ProblemError("conflict", message)
     if result is Rejected.UNKNOWN_JOB:
-        raise _unknown(str(workflow_id))
+        raise _unknown_workflow(str(workflow_id))
     return await workflow_answer(services, find_workflow(services, str(workflow_id)))
 
 
-def _unknown(text: str) -> ProblemError:
+def _unknown_workflow(text: str) -> ProblemError:
     return ProblemError(
         "unknown_workflow",
         f"no workflow has the id {text:.40}: it never existed, or is no longer kept",
@@ -349,17 +353,19 @@ def _unknown(text: str) -> ProblemError:
 
 
 def find_workflow(services: Services, text: str) -> WorkflowView:
-    known = text.isascii() and text.isdigit() and len(text) <= 18
-    return _require_visible(views.workflow(services.raft.state, int(text)) if known else None, text)
+    is_valid_id = text.isascii() and text.isdigit() and len(text) <= 18
+    return _require_visible(
+        views.workflow(services.raft.state, int(text)) if is_valid_id else None, text
+    )
 
 
 def _require_visible(view: WorkflowView | None, text: str) -> WorkflowView:
-    if view is None or not _is_seen(view):
-        raise _unknown(text)
+    if view is None or not _is_visible(view):
+        raise _unknown_workflow(text)
     return view
 
 
-def _is_seen(view: WorkflowView) -> bool:
+def _is_visible(view: WorkflowView) -> bool:
     """Returns whether the caller may use the queues of all the workflow's steps."""
     principal = PRINCIPAL.get()
     return not principal.queues or all(principal.sees(step.queue) for step in view.steps)
@@ -379,7 +385,7 @@ def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
         "name": view.name,
         "key": key_as_given(view.key) or None,
         "status": view.status,
-        "reason": explained(visible_cause(view.reason)) or None,
+        "reason": with_explanation(visible_cause(view.reason)) or None,
         "created_at": time_field(view.created_ms),
         "deadline": time_field(view.deadline_ms),
         "finished_at": time_field(view.ended_ms),
@@ -395,7 +401,7 @@ async def workflow_answer(services: Services, view: WorkflowView) -> wire.Workfl
         if output is None and step.job_id and step.status == "completed" and lookups < LOOKUPS_MAX:
             lookups += 1
             output = await _output(services, step.job_id)
-        reason = explained(visible_cause(step.reason)) or _pending_reason(services, step)
+        reason = with_explanation(visible_cause(step.reason)) or _pending_reason(services, step)
         steps.append(step_answer(step, reason, output_json(output)))
     return wire.WorkflowView(**head(view), steps=steps)
 
@@ -428,7 +434,7 @@ _EXPLANATIONS = {
 }
 
 
-def explained(reason: str) -> str:
+def with_explanation(reason: str) -> str:
     """Appends an explanation if the reason is one of the state machine's terse step failures."""
     if not reason:
         return reason
@@ -452,7 +458,7 @@ async def _output(services: Services, job_id: int) -> bytes | None:
         return None  # The job was pruned from the history, or is not in it yet.
 
 
-def _after(edge: EdgeView) -> wire.EdgeView:
+def _edge_view(edge: EdgeView) -> wire.EdgeView:
     condition = edge.when
     when = (
         None
@@ -470,7 +476,7 @@ def step_answer(step: StepView, reason: str | None, output: msgspec.Raw) -> wire
         without_tenant(step.queue),
         step.status,
         reason,
-        [_after(edge) for edge in step.after],
+        [_edge_view(edge) for edge in step.after],
         step.join,
         step.each or None,
         str(step.job_id) if step.job_id else None,

@@ -17,7 +17,7 @@ FORMAT_VERSION = 1
 SEGMENT_MAGIC = b"QRTSEG1\n"
 SEGMENT_HEADER = struct.Struct("<8sIQ8s16sI")  # magic, version, sequence, nonce, cluster, crc
 BATCH_HEADER = struct.Struct("<8sIQI")  # nonce of the segment, body length, sequence, crc
-BATCH_CHECKED = 20  # bytes of the batch header that its CRC covers
+BATCH_CRC_COVERED_BYTES = 20  # bytes of the batch header that its CRC covers
 RECORD = struct.Struct("<BQQI")  # kind, a, b, payload length
 BODY_BYTES_MAX = (1 << 32) - 1
 
@@ -67,7 +67,7 @@ def frame_batch(nonce: bytes, sequence: int, parts: list[bytes]) -> list[bytes]:
     size = sum(map(len, parts))
     if size > BODY_BYTES_MAX:
         raise OverflowError(f"a journal batch of {size} bytes is too large to be written")
-    head = BATCH_HEADER.pack(nonce, size, sequence, 0)[:BATCH_CHECKED]
+    head = BATCH_HEADER.pack(nonce, size, sequence, 0)[:BATCH_CRC_COVERED_BYTES]
     crc = crc32(head)
     for part in parts:
         crc = crc32(part, crc)
@@ -80,12 +80,12 @@ def batch_at(
     """Return (sequence, body) of the intact batch that starts at `offset`, or None."""
     if offset + BATCH_HEADER.size > len(data):
         return None
-    found, size, sequence, crc = BATCH_HEADER.unpack_from(data, offset)
+    stored_nonce, size, sequence, crc = BATCH_HEADER.unpack_from(data, offset)
     start = offset + BATCH_HEADER.size
-    if found != nonce or start + size > len(data):
+    if stored_nonce != nonce or start + size > len(data):
         return None
     body = data[start : start + size]
-    if checked and crc32(body, crc32(data[offset : offset + BATCH_CHECKED])) != crc:
+    if checked and crc32(body, crc32(data[offset : offset + BATCH_CRC_COVERED_BYTES])) != crc:
         return None
     return sequence, body
 

@@ -25,7 +25,7 @@ logger = logging.getLogger("quorate.consensus.past")
 
 FOLDER = "past"
 SEGMENT = re.compile(r"(\d{16})-(\d{20})\.seg")  # Sequence number and base index.
-BROKEN = re.compile(r"from-(\d{20})")  # A marker file: entries before this index are missing.
+GAP_MARKER = re.compile(r"from-(\d{20})")  # A marker file: entries before this index are missing.
 FIRST_INDEX = 1  # The base index of a log that was never compacted; the state there is empty.
 CHECK_INTERVAL_S = 10.0
 
@@ -62,12 +62,12 @@ def list_archive(folder: Path) -> ArchiveContents:
         for path in paths
         if (match := SEGMENT.fullmatch(path.name))
     ]
-    for place in range(len(segments) - 1, 0, -1):
-        if segments[place].sequence != segments[place - 1].sequence + 1:
-            del segments[:place]
+    for position in range(len(segments) - 1, 0, -1):
+        if segments[position].sequence != segments[position - 1].sequence + 1:
+            del segments[:position]
             break
     complete_from = max(
-        (int(match[1]) for path in paths if (match := BROKEN.fullmatch(path.name))), default=0
+        (int(match[1]) for path in paths if (match := GAP_MARKER.fullmatch(path.name))), default=0
     )
     if segments:
         complete_from = max(complete_from, segments[0].base_index)
@@ -89,8 +89,8 @@ class LogArchive:
         self._lock = threading.Lock()
         self._checked_at = time.monotonic()
 
-    def keep_segment(self, path: Path, base_index: int) -> None:
-        self._keep(path, f"{path.stem}-{base_index:020d}{path.suffix}")
+    def archive_segment(self, path: Path, base_index: int) -> None:
+        self._move_in(path, f"{path.stem}-{base_index:020d}{path.suffix}")
 
     def sync(self) -> None:
         """Makes the moves into this folder durable. A sync of the folder that a file has left is
@@ -102,16 +102,16 @@ class LogArchive:
             finally:
                 os.close(descriptor)
 
-    def keep_snapshot(self, path: Path) -> None:
-        self._keep(path, path.name)
+    def archive_snapshot(self, path: Path) -> None:
+        self._move_in(path, path.name)
 
-    def _keep(self, path: Path, name: str) -> None:
+    def _move_in(self, path: Path, name: str) -> None:
         """Move a file into the archive. On failure it stays in place, and the caller deletes it."""
         with self._lock, contextlib.suppress(OSError):
             self._folder.mkdir(mode=0o700, exist_ok=True)
             path.rename(self._folder / name)
 
-    def break_off(self, index: int) -> None:
+    def record_gap(self, index: int) -> None:
         """Clear the archive and record that the log resumes after a gap, at `index`."""
         self.clear()
         with self._lock, contextlib.suppress(OSError):
@@ -123,25 +123,25 @@ class LogArchive:
         is_freed = False
         with self._lock, contextlib.suppress(OSError):
             for path in self._folder.iterdir() if self._folder.is_dir() else ():
-                if not BROKEN.fullmatch(path.name):
+                if not GAP_MARKER.fullmatch(path.name):
                     path.unlink(missing_ok=True)
                     is_freed = True
         return is_freed
 
-    def tidy_if_due(self) -> None:
-        """Call `tidy` at most every CHECK_INTERVAL_S, because other programs can fill the disk
+    def prune_if_due(self) -> None:
+        """Call `prune` at most every CHECK_INTERVAL_S, because other programs can fill the disk
         too."""
         if time.monotonic() - self._checked_at > CHECK_INTERVAL_S:
-            self.tidy()
+            self.prune()
 
-    def tidy(self) -> None:
+    def prune(self) -> None:
         """Remove files that exceed the size limit, the age limit or half of the available space."""
         self._checked_at = time.monotonic()
         with self._lock, contextlib.suppress(OSError):
             if self._folder.is_dir():
-                self._tidy()
+                self._prune()
 
-    def _tidy(self) -> None:
+    def _prune(self) -> None:
         stats = {path: path.stat() for path in self._folder.iterdir()}
         total = sum(each.st_size for each in stats.values())
         limit = min(self._bytes_max, (shutil.disk_usage(self._folder).free + total) // 2)
@@ -151,20 +151,22 @@ class LogArchive:
             path.unlink(missing_ok=True)
             total -= stats[path].st_size
 
-        kept = list_archive(self._folder)
-        segments, starts = kept.segments, kept.starts
-        of_use = {each.path for each in segments} | {each.path for each in starts}
-        for path in set(stats) - of_use:
-            if not BROKEN.fullmatch(path.name):
+        contents = list_archive(self._folder)
+        segments, starts = contents.segments, contents.starts
+        usable_paths = {each.path for each in segments} | {each.path for each in starts}
+        for path in set(stats) - usable_paths:
+            if not GAP_MARKER.fullmatch(path.name):
                 remove(path)
-        for snapshot in _superfluous(kept, {path: each.st_size for path, each in stats.items()}):
+        for snapshot in _superfluous_snapshots(
+            contents, {path: each.st_size for path, each in stats.items()}
+        ):
             remove(snapshot.path)
             starts.remove(snapshot)
-        oldest_s = time.time() - self._age_max_s
+        cutoff_s = time.time() - self._age_max_s
         while True:
             while segments and (not starts or _is_before(segments, starts[0].index)):
                 remove(segments.pop(0).path)
-            is_old = len(starts) > 1 and stats[starts[1].path].st_mtime < oldest_s
+            is_old = len(starts) > 1 and stats[starts[1].path].st_mtime < cutoff_s
             if not starts or not (is_old or total > limit):
                 return
             first = starts.pop(0)
@@ -172,18 +174,22 @@ class LogArchive:
                 remove(first.path)
 
 
-def _superfluous(kept: ArchiveContents, sizes: dict[Path, int]) -> list[SnapshotFile]:
+def _superfluous_snapshots(contents: ArchiveContents, sizes: dict[Path, int]) -> list[SnapshotFile]:
     """Return the snapshots that are larger than the log since the previous one. Removing them
     limits snapshots to half of the space. The newest is kept, as its log is still in the
     journal."""
-    found, starts = [], kept.starts
-    before = starts[0].index if starts else 0
+    found, starts = [], contents.starts
+    previous_index = starts[0].index if starts else 0
     for snapshot in starts[1:-1]:
-        log = [each.path for each in kept.segments if before <= each.base_index < snapshot.index]
-        if sum(sizes[path] for path in log) < sizes[snapshot.path]:
+        segment_paths = [
+            each.path
+            for each in contents.segments
+            if previous_index <= each.base_index < snapshot.index
+        ]
+        if sum(sizes[path] for path in segment_paths) < sizes[snapshot.path]:
             found.append(snapshot)
         else:
-            before = snapshot.index
+            previous_index = snapshot.index
     return found
 
 
@@ -192,7 +198,7 @@ def _is_before(segments: list[ArchivedSegment], index: int) -> bool:
     return len(segments) > 1 and segments[1].base_index <= index
 
 
-def open_past(config: ConsensusConfig) -> LogArchive | None:
+def open_archive(config: ConsensusConfig) -> LogArchive | None:
     """Return the archive. If archiving is off, delete any existing archive and return None."""
     if config.past_bytes:
         return LogArchive(config.data_dir, config.past_bytes, config.past_age_s)

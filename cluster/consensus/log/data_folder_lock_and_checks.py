@@ -24,7 +24,7 @@ from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.snapshots.file import SnapshotFile
 
 from .file_system_interface import Storage, make_folders, sync_path, write_file
-from .recovery import FIX, Recovered
+from .recovery import RECOVERY_ADVICE, Recovered
 from .segments import DiskFullError, SegmentFiles
 
 logger = logging.getLogger("quorate.consensus.folder")
@@ -34,8 +34,10 @@ LOCK_FILE = "lock"
 JOURNAL_FOLDER = "journal"
 SNAPSHOT_FOLDER = "snapshots"
 UNFINISHED_FILE = "unfinished"  # Exists while a restore fills the folder, or if it was interrupted.
-ENDING_S = 10.0  # How long shutdown waits for a hung disk write.
-PARTED_FILE = "parted"  # Exists if this node's log has diverged from the others'; holds the reason.
+CLOSE_TIMEOUT_S = 10.0  # How long shutdown waits for a hung disk write.
+DIVERGED_FILE = (
+    "parted"  # Exists if this node's log has diverged from the others'; holds the reason.
+)
 FENCED_FILE = "fenced"  # Exists if a failover has left this node behind; holds a `FenceMark`.
 
 
@@ -58,7 +60,7 @@ class DataFolder:
         self.snapshots = root / SNAPSHOT_FOLDER
         self._node_id = node_id
         self._lock = -1
-        self._ended: Future[None] | None = None
+        self._disk_closed: Future[None] | None = None
 
     def open(self) -> Identity | None:
         """Lock the folder and return its identity, or None if it is new. Raises
@@ -78,18 +80,18 @@ class DataFolder:
             ) from error
         try:
             self._refuse_unfinished()
-            self._refuse_parted()
+            self._refuse_diverged()
             self._refuse_fenced()
             return self._read_identity()
         except ConsensusStartError:
             self.close()
             raise
 
-    def begin_filling(self) -> None:
-        """Mark the folder as unfinished, so that no node starts from it before `end_filling`."""
+    def mark_unfinished(self) -> None:
+        """Mark the folder as unfinished, so that no node starts from it before `mark_finished`."""
         write_file(self._storage, self.root / UNFINISHED_FILE, b"")
 
-    def end_filling(self) -> None:
+    def mark_finished(self) -> None:
         self._storage.remove(self.root / UNFINISHED_FILE)
         self._storage.sync_folder(self.root)
 
@@ -100,25 +102,25 @@ class DataFolder:
                 "remove the folder and restore once more"
             )
 
-    def part(self, why: str) -> None:
+    def mark_diverged(self, reason: str) -> None:
         """Mark the folder as diverged, so that no node starts from it until an operator decides. It
         may hold the only copy of some acknowledged jobs."""
         try:
-            write_file(self._storage, self.root / PARTED_FILE, why.encode())
+            write_file(self._storage, self.root / DIVERGED_FILE, reason.encode())
         except OSError as error:
             logger.error(
                 "%s cannot be written: %s. This file marks a data folder with jobs that other "
                 "members have lost, so keep the folder",
-                self.root / PARTED_FILE,
+                self.root / DIVERGED_FILE,
                 error,
             )
 
-    def _refuse_parted(self) -> None:
-        path = self.root / PARTED_FILE
+    def _refuse_diverged(self) -> None:
+        path = self.root / DIVERGED_FILE
         if self._storage.exists(path):
-            why = self._storage.read(path).decode(errors="replace")
+            reason = self._storage.read(path).decode(errors="replace")
             raise ConsensusStartError(
-                f"{self.root} has acknowledged jobs that other members have lost ({why}), "
+                f"{self.root} has acknowledged jobs that other members have lost ({reason}), "
                 "because one of them restarted from an old copy of its data. This folder "
                 "stays unchanged until you decide. To discard these jobs: `mv "
                 f"{self.root} {self.root}.parted`, and add the node to the cluster again. "
@@ -127,11 +129,11 @@ class DataFolder:
                 "parted"
             )
 
-    def fence(self, founding: Founding, why: str) -> None:
+    def fence(self, founding: Founding, reason: str) -> None:
         """Mark the folder as left behind by a failover, so that no node starts from it again."""
         path = self.root / FENCED_FILE
         try:
-            write_file(self._storage, path, msgspec.json.encode(FenceMark(founding, why)))
+            write_file(self._storage, path, msgspec.json.encode(FenceMark(founding, reason)))
         except OSError as error:
             logger.error(
                 "%s cannot be written: %s. This file records that a failover has replaced this "
@@ -145,20 +147,21 @@ class DataFolder:
         if not self._storage.exists(path):
             return
         try:
-            why = msgspec.json.decode(self._storage.read(path), type=FenceMark).why
+            reason = msgspec.json.decode(self._storage.read(path), type=FenceMark).why
         except (OSError, ValueError):
-            why = f"this node is fenced, because {path} exists: see docs/run/regions.md"
-        raise ConsensusStartError(why)
+            reason = f"this node is fenced, because {path} exists: see docs/run/regions.md"
+        raise ConsensusStartError(reason)
 
-    def check_content(self, found: Recovered, snapshot: SnapshotFile | None) -> None:
+    def check_content(self, recovered: Recovered, snapshot: SnapshotFile | None) -> None:
         """Raise ConsensusStartError if the journal or identity file of a used folder is missing."""
-        if self._is_signed():
-            if not found.segments:
+        if self._has_identity():
+            if not recovered.segments:
                 # The term and vote are lost, so this node could vote twice.
                 raise ConsensusStartError(
-                    f"journal {self.journal} is empty, but {self.root} was in use; {FIX}"
+                    f"journal {self.journal} is empty, but {self.root} was in use; "
+                    f"{RECOVERY_ADVICE}"
                 )
-        elif snapshot is not None or not found.is_pristine:
+        elif snapshot is not None or not recovered.is_pristine:
             raise ConsensusStartError(
                 f"{self.root / IDENTITY_FILE} is missing although {self.root} holds data; restore "
                 "it from a backup or choose an empty folder"
@@ -175,14 +178,14 @@ class DataFolder:
             self._storage.sync_folder(folder)
         self._storage.sync_folder(self.root)
 
-    def sign(self, identity: Identity, files: SegmentFiles, opening: list[bytes]) -> None:
+    def initialize(self, identity: Identity, files: SegmentFiles, preamble: list[bytes]) -> None:
         """Complete a first start by creating the journal and writing the identity file."""
-        if self._is_signed():
+        if self._has_identity():
             return
         sync_path(self._storage, self.root)
         try:
             if files.is_empty:
-                files.begin(opening)
+                files.begin(preamble)
             write_file(self._storage, self.root / IDENTITY_FILE, encode_identity(identity))
         except (OSError, DiskFullError) as error:
             raise ConsensusStartError(
@@ -190,25 +193,26 @@ class DataFolder:
                 "another folder"
             ) from error
 
-    def _is_signed(self) -> bool:
+    def _has_identity(self) -> bool:
         return self._storage.exists(self.root / IDENTITY_FILE)
 
-    def close(self, ended: Future[None] | None = None) -> None:
-        """Release the lock. If `ended` is given, wait until the disk thread has completed it."""
-        if ended is not None and not ended.done():
-            self._ended = ended
-            ended.add_done_callback(lambda _: self.close())
+    def close(self, disk_closed: Future[None] | None = None) -> None:
+        """Release the lock. If `disk_closed` is given, wait until the disk thread has completed
+        it."""
+        if disk_closed is not None and not disk_closed.done():
+            self._disk_closed = disk_closed
+            disk_closed.add_done_callback(lambda _: self.close())
         elif self._lock >= 0:
             self._storage.unlock(self._lock)
             self._lock = -1
 
-    async def closed(self) -> None:
-        """Wait until a deferred `close` has finished, for at most ENDING_S."""
-        if self._ended is not None:
-            await asyncio.wait([asyncio.wrap_future(self._ended)], timeout=ENDING_S)
+    async def wait_closed(self) -> None:
+        """Wait until a deferred `close` has finished, for at most CLOSE_TIMEOUT_S."""
+        if self._disk_closed is not None:
+            await asyncio.wait([asyncio.wrap_future(self._disk_closed)], timeout=CLOSE_TIMEOUT_S)
 
     def _read_identity(self) -> Identity | None:
-        if not self._is_signed():
+        if not self._has_identity():
             return None
         path = self.root / IDENTITY_FILE
         try:

@@ -21,7 +21,7 @@ from typing import Protocol
 
 from .segments import Batch, DiskFullError, SegmentFiles
 
-TIDY_EVERY_S = 0.05
+HOUSEKEEPING_EVERY_S = 0.05
 SMALL_BYTES = 4_096
 BLOCKING_WAIT_S = 0.001
 # After a timeout, skip waiting for this many timeouts, so the loop loses at most 1 %.
@@ -51,11 +51,11 @@ class GroupCommit:
     def __init__(self, files: SegmentFiles) -> None:
         self.files = files
         self.is_full = False
-        self._last: Batch | None = None
+        self._last_batch: Batch | None = None
 
-    def gather(self, batch: Batch) -> None:
+    def add(self, batch: Batch) -> None:
         self.files.append(batch)
-        self._last = batch
+        self._last_batch = batch
 
     def write(self) -> bool:
         """Write the gathered batches. Return False if the disk is full; the caller retries
@@ -69,24 +69,24 @@ class GroupCommit:
 
     def sync(self) -> Batch | None:
         """Write and sync. Return the last batch that became durable, or None."""
-        if not self.write() or self._last is None:
+        if not self.write() or self._last_batch is None:
             return None
         self.files.sync()
-        last, self._last = self._last, None
-        return last
+        last_batch, self._last_batch = self._last_batch, None
+        return last_batch
 
-    def reserve(self) -> None:
+    def preallocate(self) -> None:
         """Preallocate the next segment file, and update `is_full`."""
         try:
-            self.files.reserve()
+            self.files.preallocate()
         except DiskFullError:
             self.is_full = True
         else:
-            self.is_full = self.files.has_gathered
+            self.is_full = self.files.has_buffered
 
-    def tidy(self) -> None:
+    def do_housekeeping(self) -> None:
         """Do deferred housekeeping: preallocate space and update the durability mark."""
-        self.reserve()
+        self.preallocate()
         self.files.note_durable()
 
 
@@ -106,7 +106,7 @@ class DiskThread:
         on_error: Callable[[str], None],
     ) -> None:
         self._files = files
-        self._commit = GroupCommit(files)
+        self._group_commit = GroupCommit(files)
         self._post = post
         self._on_durable = on_durable
         self._on_error = on_error
@@ -114,22 +114,22 @@ class DiskThread:
         self._reports: queue.SimpleQueue[Report] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="quorate-journal", daemon=True)
         self._abandoned = False
-        self._ended = Future[None]()
+        self._closed = Future[None]()
         self._unreported: Batch | None = None  # The last batch that is not yet reported durable.
         self._is_awaited = False  # True while the loop blocks for the next report.
         # The loop does not wait before this time, because the disk was slow.
         self._no_wait_before = 0.0
-        self._tidied = time.perf_counter()
-        self._is_tidy = False
+        self._housekeeping_at = time.perf_counter()
+        self._is_housekeeping_done = False
         self._thread.start()
 
     @property
     def is_full(self) -> bool:
-        return self._commit.is_full
+        return self._group_commit.is_full
 
     def write(self, batch: Batch) -> None:
         is_idle, self._unreported = self._unreported is None, batch
-        may_wait = is_idle and is_small(batch) and not self._commit.is_full
+        may_wait = is_idle and is_small(batch) and not self._group_commit.is_full
         if may_wait and time.perf_counter() >= self._no_wait_before:
             self._wait_for(batch)
         else:
@@ -173,13 +173,13 @@ class DiskThread:
         completes when the files are closed, which must wait for any write in progress."""
         self._abandoned = True
         self._queue.put(None)
-        return self._ended
+        return self._closed
 
     # The thread ----------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
-            while self._work():
+            while self._process_tasks():
                 pass
         except Exception as error:
             self._call_on_loop(self._on_error, f"the journal cannot be written: {error}")
@@ -187,52 +187,52 @@ class DiskThread:
             try:
                 self._files.close()
             finally:
-                self._ended.set_result(None)
+                self._closed.set_result(None)
 
-    def _work(self) -> bool:
+    def _process_tasks(self) -> bool:
         """Process all queued tasks in order. Return False when the thread should end."""
-        tasks = self._take()
+        tasks = self._take_tasks()
         if self._abandoned:
             return False
         started = time.perf_counter()
         for task in tasks:
             if isinstance(task, Batch):
-                self._commit.gather(task)
-        last = self._commit.sync()
-        if last is not None:
-            self._report(last, time.perf_counter() - started)
+                self._group_commit.add(task)
+        last_batch = self._group_commit.sync()
+        if last_batch is not None:
+            self._report(last_batch, time.perf_counter() - started)
         for task in tasks:
             if isinstance(task, int):
                 self._files.delete_before(task)
         if None in tasks:
             self._files.note_durable()
             return False
-        if started - self._tidied > TIDY_EVERY_S:
-            self._commit.tidy()
-            self._tidied = started
+        if started - self._housekeeping_at > HOUSEKEEPING_EVERY_S:
+            self._group_commit.do_housekeeping()
+            self._housekeeping_at = started
             # Tidy once more when idle, to record whether the last entries were committed.
-            self._is_tidy = not tasks and not self._commit.is_full
+            self._is_housekeeping_done = not tasks and not self._group_commit.is_full
         return True
 
-    def _report(self, last: Batch, seconds: float) -> None:
+    def _report(self, last_batch: Batch, seconds: float) -> None:
         files = self._files
-        self._reports.put((last, seconds, files.fsyncs, files.bytes_written))
+        self._reports.put((last_batch, seconds, files.fsyncs, files.bytes_written))
         if not self._is_awaited:
             self._call_on_loop(self._drain_reports)
         if not files.has_spare:
-            self._commit.reserve()  # The next write may need the spare file.
+            self._group_commit.preallocate()  # The next write may need the spare file.
 
-    def _take(self) -> list[Batch | int | None]:
+    def _take_tasks(self) -> list[Batch | int | None]:
         """Wait for tasks and return them all, or return [] when housekeeping is due."""
-        wait = None if self._is_tidy else TIDY_EVERY_S
+        timeout_s = None if self._is_housekeeping_done else HOUSEKEEPING_EVERY_S
         try:
-            tasks = [self._queue.get(timeout=wait)]
+            tasks = [self._queue.get(timeout=timeout_s)]
         except queue.Empty:
             return []
-        if wait is None:
+        if timeout_s is None:
             # Postpone housekeeping so that it does not delay this write.
-            self._tidied = time.perf_counter()
-            self._is_tidy = False
+            self._housekeeping_at = time.perf_counter()
+            self._is_housekeeping_done = False
         while not self._queue.empty():
             tasks.append(self._queue.get_nowait())
         return tasks

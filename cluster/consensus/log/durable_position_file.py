@@ -20,7 +20,7 @@ from .file_system_interface import Open, Storage, is_full
 FILE = "durable.mark"
 SLOT = struct.Struct("<8sQI")  # magic, number of the last durable batch, crc
 # Earlier releases neither read nor write the commit index.
-MAGIC, COMMITTED = b"QRTMARK1", b"QRTCOMM1"
+MAGIC, COMMIT_MAGIC = b"QRTMARK1", b"QRTCOMM1"
 SLOT_BYTES = 512  # Each slot has its own sector, so a torn write leaves the other slot intact.
 
 
@@ -32,23 +32,23 @@ class DurableMark:
         self._path = folder / FILE
         self._descriptor = -1
         self._slot = 0
-        self._noted = (0, 0)
+        self._last_written = (0, 0)
 
     def note(self, batch: int, committed: int = 0) -> None:
         """Record the number of the last durable batch and the commit index."""
-        if batch <= self._noted[0] and committed <= self._noted[1]:
+        if batch <= self._last_written[0] and committed <= self._last_written[1]:
             return
-        slot = _packed(MAGIC, batch) + _packed(COMMITTED, committed)
+        slot = _packed(MAGIC, batch) + _packed(COMMIT_MAGIC, committed)
         try:
             if self._descriptor < 0:
-                how = Open.UPDATE if self._storage.exists(self._path) else Open.CREATE
-                self._descriptor = self._storage.open(self._path, how)
+                mode = Open.UPDATE if self._storage.exists(self._path) else Open.CREATE
+                self._descriptor = self._storage.open(self._path, mode)
             self._storage.write_at(self._descriptor, [slot], self._slot * SLOT_BYTES)
         except OSError as error:
             if not is_full(error):
                 raise
             return
-        self._noted = batch, committed
+        self._last_written = batch, committed
         self._slot = 1 - self._slot
 
     def sync(self) -> None:
@@ -72,12 +72,12 @@ def read_mark(storage: Storage, folder: Path, kind: bytes = MAGIC) -> int:
     """
     path = folder / FILE
     data = storage.read(path) if storage.exists(path) else b""
-    found = 0
-    behind = 0 if kind == MAGIC else SLOT.size
-    for start in (behind, SLOT_BYTES + behind):
+    highest = 0
+    offset_in_slot = 0 if kind == MAGIC else SLOT.size
+    for start in (offset_in_slot, SLOT_BYTES + offset_in_slot):
         slot = data[start : start + SLOT.size]
         if len(slot) == SLOT.size:
             magic, number, crc = SLOT.unpack(slot)
             if magic == kind and crc == zlib.crc32(slot[:-4]):
-                found = max(found, number)
-    return found
+                highest = max(highest, number)
+    return highest

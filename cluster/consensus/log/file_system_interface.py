@@ -51,7 +51,7 @@ class Storage(Protocol):
         """Makes created, renamed and removed names durable."""
 
     def read(self, path: Path) -> bytes: ...
-    def open(self, path: Path, how: Open) -> int: ...
+    def open(self, path: Path, mode: Open) -> int: ...
     def close(self, descriptor: int) -> None: ...
     def file_bytes(self, descriptor: int) -> int: ...
     def read_at(self, descriptor: int, count: int, offset: int) -> bytes:
@@ -110,8 +110,8 @@ class FileStorage:
     def read(self, path: Path) -> bytes:
         return path.read_bytes()
 
-    def open(self, path: Path, how: Open) -> int:
-        return os.open(path, how.value | os.O_CLOEXEC, 0o600)
+    def open(self, path: Path, mode: Open) -> int:
+        return os.open(path, mode.value | os.O_CLOEXEC, 0o600)
 
     def close(self, descriptor: int) -> None:
         os.close(descriptor)
@@ -131,13 +131,13 @@ class FileStorage:
     def write_at(self, descriptor: int, parts: Sequence[bytes], offset: int) -> None:
         for start in range(0, len(parts), IOV_PARTS_MAX):
             group = parts[start : start + IOV_PARTS_MAX]
-            wanted = sum(map(len, group))
+            group_bytes = sum(map(len, group))
             written = os.pwritev(descriptor, group, offset)
-            if written < wanted:
-                self._finish(descriptor, b"".join(group), offset, written)
-            offset += wanted
+            if written < group_bytes:
+                self._write_rest(descriptor, b"".join(group), offset, written)
+            offset += group_bytes
 
-    def _finish(self, descriptor: int, data: bytes, offset: int, written: int) -> None:
+    def _write_rest(self, descriptor: int, data: bytes, offset: int, written: int) -> None:
         """Continue after a short write, so that its cause is raised as an error."""
         while written < len(data):
             written += os.pwrite(descriptor, data[written:], offset + written)
@@ -230,13 +230,13 @@ class BufferedWriter:
         self._storage = storage
         self._descriptor = storage.open(path, Open.REPLACE)
         self._parts: list[bytes] = []
-        self._gathered = 0
+        self._buffered_bytes = 0
         self._offset = 0
 
     def write(self, data: bytes) -> None:
         self._parts.append(data)
-        self._gathered += len(data)
-        if self._gathered >= self.BUFFER_BYTES:
+        self._buffered_bytes += len(data)
+        if self._buffered_bytes >= self.BUFFER_BYTES:
             self._flush()
 
     def finish(self) -> None:
@@ -251,8 +251,8 @@ class BufferedWriter:
             self._descriptor = -1
 
     def _flush(self) -> None:
-        parts, self._parts, size = self._parts, [], self._gathered
-        self._gathered = 0
+        parts, self._parts, size = self._parts, [], self._buffered_bytes
+        self._buffered_bytes = 0
         self._storage.write_at(self._descriptor, parts, self._offset)
         self._offset += size
 
@@ -271,17 +271,17 @@ class BufferedReader:
 
     def read(self, count: int) -> bytes:
         """Read `count` bytes. The result is shorter only at the end of the file."""
-        rest = self._buffer[self._position : self._position + count]
-        self._position += len(rest)
-        missing = count - len(rest)
+        buffered = self._buffer[self._position : self._position + count]
+        self._position += len(buffered)
+        missing = count - len(buffered)
         if not missing:
-            return rest
+            return buffered
         data = self._storage.read_at(
             self._descriptor, max(missing, self.BUFFER_BYTES), self._offset
         )
         self._offset += len(data)
         self._buffer, self._position = data, min(missing, len(data))
-        return rest + data[:missing]
+        return buffered + data[:missing]
 
     def close(self) -> None:
         self._storage.close(self._descriptor)

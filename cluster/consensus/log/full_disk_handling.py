@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.network.message_format import NoSpace
 from cluster.consensus.public_types import DISK_FULL
 from cluster.consensus.pysyncobj_patches import now
@@ -19,30 +19,30 @@ from cluster.consensus.pysyncobj_patches import now
 logger = logging.getLogger("quorate.consensus.space")
 
 REPORT_VALID_S = 1.0  # How long a peer's report is valid. The peer repeats it with every heartbeat.
-GIVE_WAY_AFTER_S = 0.2
-GIVE_WAY_AGAIN_S = 5.0
+TRANSFER_AFTER_S = 0.2
+TRANSFER_INTERVAL_S = 5.0
 
 
-class Space(RaftComponent):
+class DiskSpace(RaftComponent):
     """Tracks which members have a full disk, and what this node may do as a result."""
 
-    def __init__(self, shared: Shared) -> None:
-        super().__init__(shared)
-        self._is_enabled = shared.guards.on("b8_full_disk")
-        self.is_out = False  # this node's own disk is full
+    def __init__(self, dependencies: RaftDependencies) -> None:
+        super().__init__(dependencies)
+        self._is_enabled = dependencies.guards.on("b8_full_disk")
+        self.is_full = False  # this node's own disk is full
         self._reported_full_at: dict[str, float] = {}  # When each peer last reported a full disk.
         self._full_since = 0.0
         self.log_is_stuck = False  # The log is too long and cannot be compacted.
-        self._gave_way_at = -GIVE_WAY_AGAIN_S
-        self.acked: Callable[[str], int] = lambda peer: 0  # Returns a follower's match index.
+        self._transferred_at = -TRANSFER_INTERVAL_S
+        self.match_index: Callable[[str], int] = lambda peer: 0  # Returns a follower's match index.
 
     def refresh(self) -> None:
-        """Update `is_out` from the disk's state. Called once per run."""
-        out = self._journal.disk_is_full or self.log_is_stuck
-        is_full = out and self._is_enabled
-        if is_full is self.is_out:
+        """Update `is_full` from the disk's state. Called once per run."""
+        lacks_space = self._journal.disk_is_full or self.log_is_stuck
+        is_full = lacks_space and self._is_enabled
+        if is_full is self.is_full:
             return
-        self.is_out = self._counters.disk_full = is_full
+        self.is_full = self._counters.disk_full = is_full
         if is_full:
             self._full_since = now()
             logger.error(
@@ -54,7 +54,7 @@ class Space(RaftComponent):
         else:
             logger.warning("the disk of the data folder %s has space again", self._config.data_dir)
 
-    def is_out_at(self, peer: str) -> bool:
+    def is_peer_full(self, peer: str) -> bool:
         reported_at = self._reported_full_at.get(peer)
         return reported_at is not None and now() - reported_at < REPORT_VALID_S
 
@@ -71,34 +71,38 @@ class Space(RaftComponent):
     def may_campaign(self) -> bool:
         """Return whether this node may campaign. A sole voter always may, so that it can report
         errors."""
-        return not self.is_out or self._roster.is_only_voter
+        return not self.is_full or self._member_tracker.is_only_voter
 
     def refusal(self) -> str | None:
         """Return the reason why the leader cannot accept proposals, or None."""
-        if self.is_out:
+        if self.is_full:
             return f"{DISK_FULL}: on the leader, {self._config.node_id}"
         if not self._reported_full_at:
             return None
-        out = [peer for peer in self._roster.voters if self.is_out_at(peer)]
-        if not self._roster.is_majority({self._config.node_id, *self._roster.voters} - set(out)):
-            return f"{DISK_FULL}: on {', '.join(out)}"
+        full_peers = [peer for peer in self._member_tracker.voters if self.is_peer_full(peer)]
+        if not self._member_tracker.is_majority(
+            {self._config.node_id, *self._member_tracker.voters} - set(full_peers)
+        ):
+            return f"{DISK_FULL}: on {', '.join(full_peers)}"
         return None
 
-    def successor(self) -> str | None:
+    def transfer_target(self) -> str | None:
         """Return a peer to transfer leadership to because this disk is full, at most every 5 s."""
-        at = now()
-        is_due = self.is_out and self._engine.is_leader and at - self._full_since > GIVE_WAY_AFTER_S
-        if not is_due or at - self._gave_way_at < GIVE_WAY_AGAIN_S:
+        now_s = now()
+        is_due = (
+            self.is_full and self._engine.is_leader and now_s - self._full_since > TRANSFER_AFTER_S
+        )
+        if not is_due or now_s - self._transferred_at < TRANSFER_INTERVAL_S:
             return None
-        lately = at - self._config.election_min_ms / 1000
+        contact_cutoff = now_s - self._config.election_min_ms / 1000
         candidates = [
             peer
-            for peer in self._roster.voters
+            for peer in self._member_tracker.voters
             if self._network.epoch(peer)
-            and not self.is_out_at(peer)
-            and self._engine.last_response_at(peer) > lately
+            and not self.is_peer_full(peer)
+            and self._engine.last_response_at(peer) > contact_cutoff
         ]
         if not candidates:
             return None
-        self._gave_way_at = at
-        return max(candidates, key=lambda peer: (self.acked(peer), peer))
+        self._transferred_at = now_s
+        return max(candidates, key=lambda peer: (self.match_index(peer), peer))

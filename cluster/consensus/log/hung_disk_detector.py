@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.replicator import Replicator
 
@@ -14,21 +14,21 @@ logger = logging.getLogger("quorate.consensus.core")
 class DiskWatch(RaftComponent):
     """Measures how long the journal's current write has been pending."""
 
-    def __init__(self, shared: Shared, replicator: Replicator) -> None:
-        super().__init__(shared)
+    def __init__(self, dependencies: RaftDependencies, replicator: Replicator) -> None:
+        super().__init__(dependencies)
         self._replicator = replicator
-        self.moved_at = now()  # When the disk last finished a write or was idle.
+        self.last_progress_at = now()  # When the disk last finished a write or was idle.
 
-    def silent_s(self) -> float:
-        return 0.0 if self._journal.is_durable else max(now() - self.moved_at, 0.0)
+    def pending_write_s(self) -> float:
+        return 0.0 if self._journal.is_durable else max(now() - self.last_progress_at, 0.0)
 
-    def check(self, at: float) -> None:
+    def check(self, now_s: float) -> None:
         """Step down if this leader's disk hangs while a majority of the others make progress."""
         engine = self._engine
         if self._journal.is_durable:
-            self.moved_at = at
+            self.last_progress_at = now_s
             return
-        hung = at - self.moved_at > self._config.disk_stall_ms / 1000
+        hung = now_s - self.last_progress_at > self._config.disk_stall_ms / 1000
         hung = hung and self._guards.on("disk_stall")
         if hung and engine.is_leader and self._replicator.others_are_ahead():
             logger.error(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, overload
 
 from pysyncobj.journal import Journal as LibraryJournal
 
-from cluster.consensus.members.current_configuration import Roster
+from cluster.consensus.members.current_configuration import MemberTracker
 from cluster.consensus.members.member_list import CONFIG, decode_members
 from cluster.consensus.public_types import ConsensusStartError, FatalError, SpillsToDisk
 from cluster.consensus.pysyncobj_patches import now
@@ -46,21 +46,24 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     so check `is_entry_in_memory` first. The engine uses only an entry's index and term.
     """
 
-    def __init__(self, found: Recovered, applied_index: int, guards: Guards = ALL_ON) -> None:
+    def __init__(self, recovered: Recovered, applied_index: int, guards: Guards = ALL_ON) -> None:
         self._keeps_hard_state = guards.on("b6_hard_state")
         self._forgets_durable = guards.on("aba_durable")
-        self._log: list[Entry] = [(NO_OP, found.base_index, found.base_term), *found.entries]
+        self._log: list[Entry] = [
+            (NO_OP, recovered.base_index, recovered.base_term),
+            *recovered.entries,
+        ]
         self.last_index, self.last_term = self._log[-1][1:]
         self._applied_at_open = applied_index
         self.read_ahead: ReadAhead | None = None
         self._spilled_index = 0  # No entry up to here is considered for spilling again.
-        self._committed = max(applied_index, found.committed)
+        self._committed = max(applied_index, recovered.commit_index)
         # Index of the first state machine command. Earlier entries may be of another incarnation.
         self._first_command = 0
-        self._term, self._vote = found.term, found.vote
-        self._hard_state = b"".join(binary_format.hard_state(found.term, found.vote))
+        self._term, self._vote = recovered.term, recovered.vote
+        self._hard_state = b"".join(binary_format.hard_state(recovered.term, recovered.vote))
         self._disk: Disk | None = None
-        self._roster: Roster | None = None
+        self._roster: MemberTracker | None = None
         self._parts: list[bytes] = []
         self._opening: list[bytes] = []
         self._in_flight: deque[Batch] = deque()
@@ -75,26 +78,26 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     def attach(self, disk: Disk) -> None:
         self._disk = disk
 
-    def watch(self, roster: Roster) -> None:
-        """Replay configurations after the snapshot into `roster`, and keep it updated from now
-        on."""
-        self._roster = roster
-        for held, index, _ in self._log[1:]:
-            command = _kind_of(held)
+    def watch(self, member_tracker: MemberTracker) -> None:
+        """Replay configurations after the snapshot into `member_tracker`, and keep it updated from
+        now on."""
+        self._roster = member_tracker
+        for stored_command, index, _ in self._log[1:]:
+            command = _kind_of(stored_command)
             self._note_first(command, index)
             if index <= self._applied_at_open:
                 continue
             if command[:1] != CONFIG:
-                if roster.is_incarnation_uncommitted and command != NO_OP:
-                    roster.mark_incarnation_committed()
+                if member_tracker.is_incarnation_uncommitted and command != NO_OP:
+                    member_tracker.mark_incarnation_committed()
                 continue
             try:
-                roster.appended(index, decode_members(command[1:]))
+                member_tracker.on_appended(index, decode_members(command[1:]))
             except ValueError as error:
                 raise ConsensusStartError(
                     f"the member list in journal entry {index} cannot be read: {error}"
                 ) from error
-        roster.recovered()
+        member_tracker.finish_recovery()
 
     # What the engine reads -----------------------------------------------------------------
 
@@ -150,7 +153,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         if self._roster is None:
             return
         if command[:1] == CONFIG:
-            self._roster.appended(idx, decode_members(command[1:]))
+            self._roster.on_appended(idx, decode_members(command[1:]))
         elif self._roster.is_incarnation_uncommitted and command != NO_OP:
             self._roster.mark_incarnation_committed()
 
@@ -175,7 +178,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             self._first_command = 0
         self._forget_durable_from(first)
         if self._roster is not None:
-            self._roster.cut_from(first)
+            self._roster.truncate_from(first)
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         if term < self._term:
@@ -240,8 +243,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         """Return whether the log contains this entry. For the sentinel, only the term is
         compared."""
         command, index, term = entry
-        own = self.entry_at(index) if self.term_at(index) == term else None
-        return own is not None and (index == self.first_index or own[0] == command)
+        local_entry = self.entry_at(index) if self.term_at(index) == term else None
+        return local_entry is not None and (index == self.first_index or local_entry[0] == command)
 
     def entry_at(self, index: int) -> Entry:
         entry = self._log[index - self._log[0][1]]
@@ -249,13 +252,13 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     def entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
         """Return the entries from `first` on: at least one, then as many as fit both bounds."""
-        held = self.held_entries(first, bytes_max, count_max)
-        for place, entry in enumerate(held):
+        batch = self.held_entries(first, bytes_max, count_max)
+        for position, entry in enumerate(batch):
             if type(entry[0]) is not bytes:
-                if place and not self.is_entry_in_memory(entry[1]):
-                    return held[:place]
-                held[place] = self._read(entry)
-        return held
+                if position and not self.is_entry_in_memory(entry[1]):
+                    return batch[:position]
+                batch[position] = self._read(entry)
+        return batch
 
     def held_entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
         """Return entries like `entries`, but without disk reads, so a command may be a
@@ -287,25 +290,25 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             return True
         if self.read_ahead.find(index, command) is not None:
             return True
-        self.read_ahead.ask(self, index)
+        self.read_ahead.request(self, index)
         return False
 
     def _read(self, entry: Entry) -> Entry:
         command, index, term = entry
-        found = None if self.read_ahead is None else self.read_ahead.find(index, command)
-        return found or bytes(command), index, term
+        cached = None if self.read_ahead is None else self.read_ahead.find(index, command)
+        return cached or bytes(command), index, term
 
     def old_entries(self, resident_bytes: int) -> list[Entry]:
         """Return the entries that can leave memory, if the newest `resident_bytes` of the log
         stay."""
-        found, size = list[Entry](), 0
+        spillable, size = list[Entry](), 0
         for entry in reversed(self._log):
             if entry[1] <= self._spilled_index:
                 break
             size += len(entry[0])
             if size > resident_bytes and is_worth_spilling(entry[0]):
-                found.append(entry)
-        return found[::-1]
+                spillable.append(entry)
+        return spillable[::-1]
 
     def note_spilled(self, entries: list[Entry], commands: list[Spilled]) -> None:
         """Replace the entries' commands with their spilled copies. Entries that were truncated or
@@ -390,7 +393,7 @@ RESIDENT_BYTES = 8 << 20
 STEP_BYTES = 4 << 20  # The log grows by this much between two writes.
 RETRY_AFTER_S = 10.0
 READ_BYTES, READ_ENTRIES = 4 << 20, 10_000  # The most that is read back at a time.
-READS_KEPT = 4  # The replay and each slow follower are at different places.
+CACHED_READS_MAX = 4  # The replay and each slow follower are at different places.
 
 Offload = Callable[[Callable[[], list[Spilled]]], Awaitable[list[Spilled]]]
 
@@ -405,10 +408,12 @@ class ReadAhead:
     """Reads spilled entries back outside of the event loop. `aside(job, done)` runs `job()` in a
     thread, and then `done()` on the loop, and wakes consensus."""
 
-    def __init__(self, aside: Callable[[Callable[[], None], Callable[[], None]], None]) -> None:
-        self._run_in_background = aside
-        self._reads: deque[dict[int, tuple[object, bytes]]] = deque(maxlen=READS_KEPT)
-        self._asked: set[int] = set()
+    def __init__(
+        self, run_in_background: Callable[[Callable[[], None], Callable[[], None]], None]
+    ) -> None:
+        self._run_in_background = run_in_background
+        self._reads: deque[dict[int, tuple[object, bytes]]] = deque(maxlen=CACHED_READS_MAX)
+        self._pending_indexes: set[int] = set()
 
     def find(self, index: int, handle: object) -> bytes | None:
         """Returns the command of this entry, if it was read back and the entry is still the
@@ -418,18 +423,20 @@ class ReadAhead:
                 return read[index][1]
         return None
 
-    def ask(self, journal: Journal, index: int) -> None:
-        if index in self._asked:
+    def request(self, journal: Journal, index: int) -> None:
+        if index in self._pending_indexes:
             return
-        self._asked.add(index)
+        self._pending_indexes.add(index)
         entries = journal.held_entries(index, READ_BYTES, READ_ENTRIES)
         read: dict[int, tuple[object, bytes]] = {}
 
         def job() -> None:
-            read.update((at, (command, bytes(command))) for command, at, _ in entries)
+            read.update(
+                (entry_index, (command, bytes(command))) for command, entry_index, _ in entries
+            )
 
         def done() -> None:
-            self._asked.discard(index)
+            self._pending_indexes.discard(index)
             self._reads.append(read)
 
         self._run_in_background(job, done)
@@ -449,26 +456,26 @@ class LogSpiller:
         self._not_before = 0.0
         self._is_writing = False
 
-    def spill_recovered(self, found: Recovered) -> None:
+    def spill_recovered(self, recovered: Recovered) -> None:
         """Spill entries during recovery. The thread that reads the journal calls this per
         segment."""
-        entries = found.entries
-        places = []
-        for place in range(len(entries) - 1, -1, -1):
-            if isinstance(entries[place][0], Spilled):
+        entries = recovered.entries
+        positions = []
+        for position in range(len(entries) - 1, -1, -1):
+            if isinstance(entries[position][0], Spilled):
                 break
-            if is_worth_spilling(entries[place][0]):
-                places.append(place)
-        places.reverse()
-        if sum([len(entries[place][0]) for place in places]) < RESIDENT_BYTES:
+            if is_worth_spilling(entries[position][0]):
+                positions.append(position)
+        positions.reverse()
+        if sum([len(entries[position][0]) for position in positions]) < RESIDENT_BYTES:
             return
         try:
-            written = self._scratch.write([entries[place][0] for place in places])
+            written = self._scratch.write([entries[position][0] for position in positions])
         except OSError as error:
-            self._note(error)
+            self._on_write_error(error)
             return
-        for place, command in zip(places, written, strict=True):
-            entries[place] = (command, *entries[place][1:])  # type: ignore[assignment]
+        for position, command in zip(positions, written, strict=True):
+            entries[position] = (command, *entries[position][1:])  # type: ignore[assignment]
 
     def is_due(self, journal: Journal) -> bool:
         if self._is_writing or journal.added_bytes - self._added_bytes < STEP_BYTES:
@@ -486,11 +493,11 @@ class LogSpiller:
                 written = await offload(lambda: self._scratch.write([e[0] for e in entries]))
                 journal.note_spilled(entries, written)
         except OSError as error:
-            self._note(error)
+            self._on_write_error(error)
         finally:
             self._is_writing = False
 
-    def _note(self, error: OSError) -> None:
+    def _on_write_error(self, error: OSError) -> None:
         if not self._not_before:
             logger.warning(
                 "Old Raft log entries cannot be moved to disk and stay in memory, because %s "

@@ -29,7 +29,9 @@ from .file_system_interface import FILES
 from .recovery import NAME, Entry, Recovered, read_journal, read_segment
 
 TRIES = 5  # The node may remove files while they are being read.
-CUT_MAX = 25_000  # A leader has no more uncommitted entries than this, so no more can be truncated.
+TRUNCATED_ENTRIES_MAX = (
+    25_000  # A leader has no more uncommitted entries than this, so no more can be truncated.
+)
 
 
 class FolderLog(NamedTuple):
@@ -38,7 +40,7 @@ class FolderLog(NamedTuple):
 
     cluster: bytes
     cluster_id: str
-    past: list[ArchivedSegment]
+    archived_segments: list[ArchivedSegment]
     journal: Recovered
     snapshots: list[SnapshotFile]
     is_complete: bool
@@ -47,8 +49,10 @@ class FolderLog(NamedTuple):
         """Yield (index, command) for each state machine entry after the index `after`. Raises
         ConsensusStartError or OSError."""
         base = self.journal.base_index
-        old = _entries_of(self.past, self.cluster, after) if after < base else iter(())
-        for command, index, _ in old:
+        archived = (
+            _entries_of(self.archived_segments, self.cluster, after) if after < base else iter(())
+        )
+        for command, index, _ in archived:
             if after < index <= base and command[:1] == COMMAND:
                 yield index, command[1:]
         for command, index, _ in self.journal.entries:
@@ -68,48 +72,50 @@ def read_folder(root: Path) -> FolderLog:
             # List snapshots first. If the node compacts meanwhile, the unusable ones are filtered
             # out below.
             snapshots = store.all()[::-1]
-            found = _read_copy(root / JOURNAL_FOLDER, identity.cluster)
-            past = _leading_to(found, list_archive(root / FOLDER))
+            recovered = _read_copy(root / JOURNAL_FOLDER, identity.cluster)
+            archive = _contiguous_archive(recovered, list_archive(root / FOLDER))
             break
         except FileNotFoundError:
             if not tries_left:
                 raise
-    base = past.segments[0].base_index if past.segments else found.base_index
-    usable = {each.index: each for each in (*past.snapshots, *snapshots) if each.index >= base}
+    base = archive.segments[0].base_index if archive.segments else recovered.base_index
+    usable = {each.index: each for each in (*archive.snapshots, *snapshots) if each.index >= base}
     return FolderLog(
-        identity.cluster, identity.cluster_id, past.segments, found,
+        identity.cluster, identity.cluster_id, archive.segments, recovered,
         [usable[index] for index in sorted(usable)], base == FIRST_INDEX,
     )  # fmt: skip
 
 
-def _leading_to(journal: Recovered, past: ArchiveContents) -> ArchiveContents:
+def _contiguous_archive(journal: Recovered, archive: ArchiveContents) -> ArchiveContents:
     """Return the archive if the journal continues it without a gap, or else an empty archive."""
     first = journal.segments[0] if journal.segments else None
-    while first is not None and past.segments and past.segments[-1].sequence >= first.sequence:
-        past.segments.pop()  # Archived after the journal was read.
+    while (
+        first is not None and archive.segments and archive.segments[-1].sequence >= first.sequence
+    ):
+        archive.segments.pop()  # Archived after the journal was read.
     is_next = (
         first is not None
-        and bool(past.segments)
-        and past.segments[-1].sequence + 1 == first.sequence
+        and bool(archive.segments)
+        and archive.segments[-1].sequence + 1 == first.sequence
         and journal.base_index <= first.base_index  # else a snapshot has replaced the log
     )
-    return past if is_next else ArchiveContents([], [])
+    return archive if is_next else ArchiveContents([], [])
 
 
 def _entries_of(segments: list[ArchivedSegment], cluster: bytes, after: int) -> Iterator[Entry]:
-    """Stream entries from segments that may not fit in memory. The last CUT_MAX entries are held
-    back, because a later truncation may replace them."""
-    found = Recovered()
-    place = max((n for n, each in enumerate(segments) if each.base_index <= after), default=0)
-    for segment in segments[place:]:
+    """Stream entries from segments that may not fit in memory. The last TRUNCATED_ENTRIES_MAX
+    entries are held back, because a later truncation may replace them."""
+    recovered = Recovered()
+    start = max((n for n, each in enumerate(segments) if each.base_index <= after), default=0)
+    for segment in segments[start:]:
         data = segment.path.read_bytes()
-        read_segment(found, segment.path, data, cluster, is_last=False, checked=True)
-        ready = found.entries[:-CUT_MAX]
-        if ready:
-            del found.entries[: len(ready)]
-            _, found.base_index, found.base_term = ready[-1]
-            yield from ready
-    yield from found.entries
+        read_segment(recovered, segment.path, data, cluster, is_last=False, checked=True)
+        final_entries = recovered.entries[:-TRUNCATED_ENTRIES_MAX]
+        if final_entries:
+            del recovered.entries[: len(final_entries)]
+            _, recovered.base_index, recovered.base_term = final_entries[-1]
+            yield from final_entries
+    yield from recovered.entries
 
 
 def _read_copy(journal: Path, cluster: bytes) -> Recovered:

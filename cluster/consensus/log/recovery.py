@@ -16,13 +16,13 @@ from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.safety_guards import ALL_ON, Guards
 
 from . import binary_format
-from .durable_position_file import COMMITTED, read_mark
+from .durable_position_file import COMMIT_MAGIC, read_mark
 from .file_system_interface import Open, Storage
 
 SUFFIX = ".seg"
 NAME = re.compile(r"\d{16}\.seg")
 SPARE = "spare.tmp"  # The preallocated file that becomes the next segment.
-FIX = (
+RECOVERY_ADVICE = (
     "restore the file from a backup; or remove this node from the cluster, move its data folder "
     "away, start it empty with --join and add it again"
 )
@@ -51,10 +51,10 @@ class Recovered:
     term: int = 0
     vote: str | None = None
     segments: list[Segment] = field(default_factory=list)
-    committed: int = 0  # The recorded commit index.
+    commit_index: int = 0  # The recorded commit index.
     next_batch: int = 1
     next_segment: int = 1
-    cut: tuple[Path, int] | None = None  # The file and offset at which a torn tail starts.
+    torn_tail: tuple[Path, int] | None = None  # The file and offset at which a torn tail starts.
 
     @property
     def last_index(self) -> int:
@@ -70,8 +70,10 @@ class Recovered:
         return (self.base_index, self.last_index, self.term, self.vote) == (1, 1, 0, None)
 
 
-def corrupt(path: Path, offset: int, why: str) -> ConsensusStartError:
-    return ConsensusStartError(f"journal {path} is corrupt at byte {offset}: {why}; {FIX}")
+def corrupt(path: Path, offset: int, reason: str) -> ConsensusStartError:
+    return ConsensusStartError(
+        f"journal {path} is corrupt at byte {offset}: {reason}; {RECOVERY_ADVICE}"
+    )
 
 
 def read_journal(
@@ -83,33 +85,33 @@ def read_journal(
 ) -> Recovered:
     """Reads every segment in order; ConsensusStartError on anything but a torn tail.
     `after_segment` may move the commands that were read so far out of memory."""
-    found = Recovered()
+    recovered = Recovered()
     checked = guards.on("b7_checksums")
     paths = [folder / name for name in storage.list_names(folder) if NAME.fullmatch(name)]
     for path in paths:
         data, is_last = storage.read(path), path == paths[-1]
-        read_segment(found, path, data, cluster, is_last=is_last, checked=checked)
+        read_segment(recovered, path, data, cluster, is_last=is_last, checked=checked)
         if after_segment is not None:
-            after_segment(found)
-    durable = read_mark(storage, folder)
-    if durable >= found.next_batch:
-        path, offset = found.cut or (paths[-1] if paths else folder, 0)
+            after_segment(recovered)
+    durable_batch = read_mark(storage, folder)
+    if durable_batch >= recovered.next_batch:
+        path, offset = recovered.torn_tail or (paths[-1] if paths else folder, 0)
         raise corrupt(
             path,
             offset,
-            f"the journal's batch {found.next_batch} is missing, although it had been written to "
-            "disk",
+            f"the journal's batch {recovered.next_batch} is missing, although it had been written "
+            "to disk",
         )
-    found.committed = min(read_mark(storage, folder, COMMITTED), found.last_index)
-    if found.term < found.last_term:
+    recovered.commit_index = min(read_mark(storage, folder, COMMIT_MAGIC), recovered.last_index)
+    if recovered.term < recovered.last_term:
         raise corrupt(
             paths[-1], 0, "the stored Raft term is older than the term of the last log entry"
         )
-    return found
+    return recovered
 
 
 def truncate_and_sync(
-    storage: Storage, folder: Path, found: Recovered, guards: Guards = ALL_ON
+    storage: Storage, folder: Path, recovered: Recovered, guards: Guards = ALL_ON
 ) -> None:
     """Removes a torn tail and makes what was read durable.
 
@@ -117,8 +119,8 @@ def truncate_and_sync(
     as durable must first see to it that they are.
     """
     storage.remove(folder / SPARE)
-    if found.segments:
-        last = found.segments[-1]
+    if recovered.segments:
+        last = recovered.segments[-1]
         descriptor = storage.open(last.path, Open.UPDATE)
         try:
             storage.truncate(descriptor, last.size)
@@ -130,9 +132,9 @@ def truncate_and_sync(
 
 
 def read_segment(
-    found: Recovered, path: Path, data: bytes, cluster: bytes, *, is_last: bool, checked: bool
+    recovered: Recovered, path: Path, data: bytes, cluster: bytes, *, is_last: bool, checked: bool
 ) -> None:
-    """Replay one segment file into `found`. Raises ConsensusStartError."""
+    """Replay one segment file into `recovered`. Raises ConsensusStartError."""
     header = binary_format.SegmentHeader.decode(data)
     if header is None:  # the file gets its name after its header and first batch are durable
         raise corrupt(path, 0, "the header of the journal segment is damaged")
@@ -140,10 +142,10 @@ def read_segment(
         raise corrupt(path, 0, "the journal segment belongs to another cluster")
     if header.sequence != int(path.stem.partition("-")[0]):
         raise corrupt(path, 0, f"the file is journal segment {header.sequence} under another name")
-    if found.segments and header.sequence != found.next_segment:
-        raise corrupt(path, 0, f"the preceding journal segment {found.next_segment} is missing")
-    segment = Segment(path, header.sequence, found.last_index, 0)
-    offset = segment.size = _read_batches(found, segment, data, header.nonce, checked=checked)
+    if recovered.segments and header.sequence != recovered.next_segment:
+        raise corrupt(path, 0, f"the preceding journal segment {recovered.next_segment} is missing")
+    segment = Segment(path, header.sequence, recovered.last_index, 0)
+    offset = segment.size = _read_batches(recovered, segment, data, header.nonce, checked=checked)
     if binary_format.any_batch_after(data, offset, header.nonce) is not None:
         raise corrupt(path, offset, "damaged data is followed by intact data")
     if offset == binary_format.SEGMENT_HEADER.size:
@@ -151,78 +153,80 @@ def read_segment(
     # Unreadable bytes at the end may have been a batch. The next segment's first batch number
     # detects that, and for the last segment the durability mark does.
     if is_last and offset < len(data):
-        found.cut = (path, offset)
-    found.segments.append(segment)
-    found.next_segment = header.sequence + 1
+        recovered.torn_tail = (path, offset)
+    recovered.segments.append(segment)
+    recovered.next_segment = header.sequence + 1
 
 
 def _read_batches(
-    found: Recovered, segment: Segment, data: bytes, nonce: bytes, *, checked: bool
+    recovered: Recovered, segment: Segment, data: bytes, nonce: bytes, *, checked: bool
 ) -> int:
     view = memoryview(data)
     offset = binary_format.SEGMENT_HEADER.size
     is_first = True
     while (batch := binary_format.batch_at(view, offset, nonce, checked=checked)) is not None:
         sequence, body = batch
-        if (found.segments or not is_first) and sequence != found.next_batch:
+        if (recovered.segments or not is_first) and sequence != recovered.next_batch:
             raise corrupt(
-                segment.path, offset, f"the journal's batch {found.next_batch} is missing"
+                segment.path, offset, f"the journal's batch {recovered.next_batch} is missing"
             )
         try:
             for kind, a, b, payload in binary_format.records_in(body):
                 if is_first and kind == binary_format.BASE:
-                    _begin_segment(found, segment, a, b)
+                    _begin_segment(recovered, segment, a, b)
                 else:
-                    _replay(found, kind, a, b, payload)
+                    _replay(recovered, kind, a, b, payload)
         except ValueError as error:
             raise corrupt(segment.path, offset, str(error)) from error
-        found.next_batch = sequence + 1
+        recovered.next_batch = sequence + 1
         is_first = False
         offset += binary_format.BATCH_HEADER.size + len(body)
     return offset
 
 
-def _replay(found: Recovered, kind: int, a: int, b: int, payload: bytes) -> None:
+def _replay(recovered: Recovered, kind: int, a: int, b: int, payload: bytes) -> None:
     if kind == binary_format.ENTRY:
-        if a != found.last_index + 1 or b < found.last_term:
+        if a != recovered.last_index + 1 or b < recovered.last_term:
             raise ValueError(
-                f"the journal's entry {a} of term {b} does not follow entry {found.last_index} "
-                f"of term {found.last_term} (the index must rise by one, and the term must "
+                f"the journal's entry {a} of term {b} does not follow entry {recovered.last_index} "
+                f"of term {recovered.last_term} (the index must rise by one, and the term must "
                 "not decrease)"
             )
-        found.entries.append((payload, a, b))
+        recovered.entries.append((payload, a, b))
     elif kind == binary_format.HARD_STATE:
-        if a < found.term:
-            raise ValueError(f"the Raft term goes back from {found.term} to {a}")
-        found.term, found.vote = a, (payload.decode() if b else None)
+        if a < recovered.term:
+            raise ValueError(f"the Raft term goes back from {recovered.term} to {a}")
+        recovered.term, recovered.vote = a, (payload.decode() if b else None)
     elif kind == binary_format.TRUNCATE:
-        _truncate(found, a, b)
+        _truncate(recovered, a, b)
     elif kind == binary_format.RESET:
-        found.entries.clear()
-        found.base_index, found.base_term = a, b
+        recovered.entries.clear()
+        recovered.base_index, recovered.base_term = a, b
     else:
         raise ValueError(f"the journal has a record of unknown kind {kind}")
 
 
-def _truncate(found: Recovered, first: int, term_before: int) -> None:
-    if first <= found.base_index:  # older segments were deleted: the log now ends before its base
-        found.entries.clear()
-        found.base_index, found.base_term = first - 1, term_before
+def _truncate(recovered: Recovered, first: int, term_before: int) -> None:
+    if (
+        first <= recovered.base_index
+    ):  # older segments were deleted: the log now ends before its base
+        recovered.entries.clear()
+        recovered.base_index, recovered.base_term = first - 1, term_before
         return
-    del found.entries[first - found.base_index - 1 :]
-    if found.last_index != first - 1 or found.last_term != term_before:
+    del recovered.entries[first - recovered.base_index - 1 :]
+    if recovered.last_index != first - 1 or recovered.last_term != term_before:
         raise ValueError(
             f"the journal is corrupt: it records a truncation of the Raft log at entry {first}, "
             "which does not fit the entries before it"
         )
 
 
-def _begin_segment(found: Recovered, segment: Segment, index: int, term: int) -> None:
-    if not found.segments:
-        found.base_index, found.base_term = index, term
-    elif (index, term) != (found.last_index, found.last_term):
+def _begin_segment(recovered: Recovered, segment: Segment, index: int, term: int) -> None:
+    if not recovered.segments:
+        recovered.base_index, recovered.base_term = index, term
+    elif (index, term) != (recovered.last_index, recovered.last_term):
         raise ValueError(
             f"the journal segment begins after entry {index} of term {term}, but the log ends at "
-            f"{found.last_index} of term {found.last_term}"
+            f"{recovered.last_index} of term {recovered.last_term}"
         )
     segment.base_index = index

@@ -46,7 +46,7 @@ class SegmentFiles:
         storage: Storage,
         folder: Path,
         cluster: bytes,
-        found: Recovered,
+        recovered: Recovered,
         segment_bytes: int,
         *,
         fsync: bool,
@@ -56,20 +56,20 @@ class SegmentFiles:
         self._cluster = cluster
         self._segment_bytes = segment_bytes
         self._fsync = fsync
-        self._segments = list(found.segments)
-        self._next_batch = found.next_batch
-        self._next_segment = found.next_segment
+        self._segments = list(recovered.segments)
+        self._next_batch = recovered.next_batch
+        self._next_segment = recovered.next_segment
         self._descriptor = -1
         self._spare = -1
         self._parts: list[bytes] = []
-        self._opening: list[bytes] = []
+        self._preamble: list[bytes] = []
         self._nonce = b""
-        self._opening_end = 0
+        self._preamble_end = 0
         self._mark = DurableMark(storage, folder)
         self._is_synced = True
         # Returns the commit index for the durability mark; must be thread-safe.
-        self.committed: Callable[[], int] = lambda: 0
-        self.past: LogArchive | None = None
+        self.get_commit_index: Callable[[], int] = lambda: 0
+        self.archive: LogArchive | None = None
         self.fsyncs = 0
         self.bytes_written = 0
 
@@ -80,13 +80,13 @@ class SegmentFiles:
         return not self._segments
 
     @property
-    def has_gathered(self) -> bool:
+    def has_buffered(self) -> bool:
         return bool(self._parts)
 
     def append(self, batch: Batch) -> None:
         """Buffer a batch in memory for the next `write`."""
         if not self._parts:
-            self._opening = batch.opening
+            self._preamble = batch.opening
             self._parts = batch.parts
         else:
             self._parts.extend(batch.parts)
@@ -102,7 +102,7 @@ class SegmentFiles:
         try:
             self._storage.write_at(self._descriptor, frame, self._size)
         except OSError as error:
-            raise as_full(error) from error
+            raise to_disk_full_error(error) from error
         self._segments[-1].size += size
         self._next_batch += 1
         self.bytes_written += size
@@ -122,40 +122,40 @@ class SegmentFiles:
     def note_durable(self) -> None:
         """Update the durability mark (see `durable_position_file.py`) and prune the archive."""
         if self._is_synced and self._fsync:
-            self._mark.note(self._next_batch - 1, self.committed())
-        if self.past is not None:
-            self.past.tidy_if_due()
+            self._mark.note(self._next_batch - 1, self.get_commit_index())
+        if self.archive is not None:
+            self.archive.prune_if_due()
 
     @property
     def has_spare(self) -> bool:
         return self._spare >= 0
 
-    def reserve(self) -> None:
+    def preallocate(self) -> None:
         """Preallocate the next segment. Raises DiskFullError if there is no space."""
         if self._spare >= 0:
             return
         try:
-            self._take_spare()
+            self._create_spare()
         except DiskFullError:
-            if self.past is None or not self.past.clear():
+            if self.archive is None or not self.archive.clear():
                 raise
-            self._take_spare()
+            self._create_spare()
 
-    def _take_spare(self) -> None:
+    def _create_spare(self) -> None:
         path = self._folder / SPARE
-        wanted = self._segment_bytes
+        size = self._segment_bytes
         try:
             self._spare = self._storage.open(path, Open.REPLACE)
-            is_taken = self._storage.allocate(self._spare, wanted)
-            if not is_taken and self._storage.free_bytes(self._folder) < 2 * wanted:
+            is_allocated = self._storage.allocate(self._spare, size)
+            if not is_allocated and self._storage.free_bytes(self._folder) < 2 * size:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         except OSError as error:
             self._drop_spare()
-            raise as_full(error) from error
+            raise to_disk_full_error(error) from error
 
-    def begin(self, opening: list[bytes]) -> None:
+    def begin(self, preamble: list[bytes]) -> None:
         """Create the first segment. From then on, an empty journal folder means data loss."""
-        self._opening = opening
+        self._preamble = preamble
         self._roll()
 
     def size_bytes(self) -> int:
@@ -170,15 +170,15 @@ class SegmentFiles:
         """
         while len(self._segments) > 1 and self._segments[1].base_index <= index:
             segment = self._segments.pop(0)
-            if self.past is not None:
-                self.past.keep_segment(segment.path, segment.base_index)
+            if self.archive is not None:
+                self.archive.archive_segment(segment.path, segment.base_index)
                 if self._fsync:
-                    self.past.sync()
+                    self.archive.sync()
             self._storage.remove(segment.path)
             if self._fsync:
                 self._storage.sync_folder(self._folder)
-        if self.past is not None:
-            self.past.tidy()
+        if self.archive is not None:
+            self.archive.prune()
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -198,44 +198,44 @@ class SegmentFiles:
     def _make_room(self, size: int) -> None:
         if self._descriptor < 0 or not self._is_fresh():
             self._roll()
-        wanted = self._size + size
-        if wanted > self._segment_bytes:  # one frame that is larger than a usual file
+        needed_bytes = self._size + size
+        if needed_bytes > self._segment_bytes:  # one frame that is larger than a usual file
             try:
-                self._storage.allocate(self._descriptor, wanted)
+                self._storage.allocate(self._descriptor, needed_bytes)
             except OSError as error:
-                raise as_full(error) from error
+                raise to_disk_full_error(error) from error
 
     def _is_fresh(self) -> bool:
         """Return whether the segment holds only its opening records, so that rolling is
         pointless."""
-        return self._size == self._opening_end
+        return self._size == self._preamble_end
 
     def _roll(self) -> None:
         """Start a new segment. It is synced before it is renamed, so its header is never torn."""
-        self.reserve()
+        self.preallocate()
         if not self._is_synced:
             self._storage.sync_data(self._descriptor)
         sequence, nonce = self._next_segment, token(8)
         path = self._folder / f"{sequence:016d}{SUFFIX}"
         header = binary_format.SegmentHeader(sequence, nonce, self._cluster).encode()
-        frame = binary_format.frame_batch(nonce, self._next_batch, self._opening)
+        frame = binary_format.frame_batch(nonce, self._next_batch, self._preamble)
         try:
             self._storage.write_at(self._spare, [header, *frame], 0)
             self._sync(self._spare)
             self._storage.rename(self._folder / SPARE, path)
         except OSError as error:
             self._drop_spare()
-            raise as_full(error) from error
+            raise to_disk_full_error(error) from error
         if self._fsync:
             self._storage.sync_folder(self._folder)
         self._finish_file()
         self._descriptor, self._spare, self._nonce = self._spare, -1, nonce
-        base_index = binary_format.RECORD.unpack_from(self._opening[-1])[1]
-        self._opening_end = len(header) + sum(map(len, frame))
-        self._segments.append(Segment(path, sequence, base_index, self._opening_end))
+        base_index = binary_format.RECORD.unpack_from(self._preamble[-1])[1]
+        self._preamble_end = len(header) + sum(map(len, frame))
+        self._segments.append(Segment(path, sequence, base_index, self._preamble_end))
         self._next_segment += 1
         self._next_batch += 1
-        self.bytes_written += self._opening_end
+        self.bytes_written += self._preamble_end
         self._is_synced = True
 
     def _finish_file(self) -> None:
@@ -256,6 +256,6 @@ class SegmentFiles:
             self._storage.remove(self._folder / SPARE)
 
 
-def as_full(error: OSError) -> Exception:
+def to_disk_full_error(error: OSError) -> Exception:
     """Convert an out-of-space error, the only recoverable kind, to DiskFullError."""
     return DiskFullError(error.strerror) if is_full(error) else error

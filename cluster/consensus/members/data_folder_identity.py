@@ -14,10 +14,10 @@ import msgspec
 from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.pysyncobj_patches import token
 
-from .member_list import MemberList, first_members
+from .member_list import MemberList, initial_members
 
 FORMAT = 2
-FOLDER_BYTES = 8
+FOLDER_ID_BYTES = 8
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -39,11 +39,11 @@ class Identity(msgspec.Struct, frozen=True):
 
     @property
     def first(self) -> MemberList:
-        return first_members(self.members)
+        return initial_members(self.members)
 
 
 def new_identity(cluster_id: bytes, node_id: str, members: tuple[str, ...]) -> Identity:
-    return Identity(FORMAT, cluster_id.hex(), node_id, token(FOLDER_BYTES).hex(), members)
+    return Identity(FORMAT, cluster_id.hex(), node_id, token(FOLDER_ID_BYTES).hex(), members)
 
 
 @functools.lru_cache(maxsize=8)
@@ -65,21 +65,21 @@ def encode_identity(identity: Identity) -> bytes:
     return msgspec.json.encode(identity) + b"\n"
 
 
-def decode_identity(data: bytes, where: str) -> Identity:
+def decode_identity(data: bytes, path: str) -> Identity:
     """Parse an identity file. Raises ConsensusStartError if it is unreadable or of another
     format."""
     try:
         version = msgspec.json.decode(data, type=_Format).format
         if version != FORMAT:
             raise ConsensusStartError(
-                f"the node's identity file {where} has format {version}, this release reads "
+                f"the node's identity file {path} has format {version}, this release reads "
                 f"{FORMAT}; use the release that wrote it"
             )
         identity = msgspec.json.decode(data, type=Identity)
         bytes.fromhex(identity.cluster_id)
     except (msgspec.DecodeError, ValueError) as error:
         raise ConsensusStartError(
-            f"the node's identity file {where} is unreadable ({error}); restore it from a backup"
+            f"the node's identity file {path} is unreadable ({error}); restore it from a backup"
         ) from error
     return identity
 

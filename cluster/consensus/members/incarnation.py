@@ -27,7 +27,7 @@ def new_incarnation_id() -> str:
     return token(INCARNATION_BYTES).hex()
 
 
-def is_named(incarnation: str | None) -> bool:
+def is_incarnation_id(incarnation: str | None) -> bool:
     return incarnation not in (None, "", UNNAMED)
 
 
@@ -38,6 +38,6 @@ def are_different_incarnations(own: str, theirs: str | None, *, is_bound: bool) 
     incarnation if the membership lists it (`is_bound`), because it was offline when the id was
     set.
     """
-    if not is_named(own) or not theirs:
+    if not is_incarnation_id(own) or not theirs:
         return False
     return not is_bound if theirs == UNNAMED else theirs != own

@@ -16,11 +16,11 @@ import msgspec
 from cluster.consensus.public_types import ConsensusStartError, MembershipError
 
 from .incarnation import UNNAMED
-from .regions_and_generations import FOUNDINGS_KEPT, NO_LAYOUT, Founding, Layout
+from .regions_and_generations import FOUNDING_HISTORY_MAX, NO_LAYOUT, Founding, Layout
 
 CONFIG = b"\x20"  # first byte of a log entry that holds a configuration
 MEMBERS_MAX = 64
-REMOVED_KEPT = 64
+REMOVED_MAX = 64
 
 Standing = Literal["voter", "joining", "learner"]
 
@@ -106,17 +106,17 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(MemberList)
 
 
-def first_members(ids: Iterable[str]) -> MemberList:
+def initial_members(ids: Iterable[str]) -> MemberList:
     """Return the configuration that all nodes of a new cluster are started with."""
-    chosen = tuple(sorted(set(ids)))
-    if len(chosen) > MEMBERS_MAX:
+    sorted_ids = tuple(sorted(set(ids)))
+    if len(sorted_ids) > MEMBERS_MAX:
         raise ConsensusStartError(
-            f"the cluster would have {len(chosen)} members; at most {MEMBERS_MAX} are possible"
+            f"the cluster would have {len(sorted_ids)} members; at most {MEMBERS_MAX} are possible"
         )
-    return MemberList(0, tuple(Member(node_id, "voter") for node_id in chosen))
+    return MemberList(0, tuple(Member(node_id, "voter") for node_id in sorted_ids))
 
 
-NOBODY = MemberList(0, ())  # The configuration of a node that has not been added yet.
+NO_MEMBERS = MemberList(0, ())  # The configuration of a node that has not been added yet.
 
 
 def encode_members(members: MemberList) -> bytes:
@@ -157,11 +157,13 @@ def with_member(old: MemberList, node_id: str, standing: Standing) -> MemberList
     """Return the configuration with a new member, or with a learner that is now `joining`."""
     if (member := old.find(node_id)) is not None:
         if (member.standing, standing) == ("learner", "joining"):
-            return _replacing(old, {node_id: (standing, None)})
+            return _with_changes(old, {node_id: (standing, None)})
         raise MembershipError("already_member", f"{node_id} is a member already")
     if len(old.members) >= MEMBERS_MAX:
         raise MembershipError("too_many", f"a cluster has at most {MEMBERS_MAX} members")
-    return _next(_without_rival(old, node_id), (*old.members, Member(node_id, standing)))
+    return _next_configuration(
+        _without_rival(old, node_id), (*old.members, Member(node_id, standing))
+    )
 
 
 def without_member(old: MemberList, node_id: str) -> MemberList:
@@ -170,10 +172,12 @@ def without_member(old: MemberList, node_id: str) -> MemberList:
     """
     member = old.find(node_id)
     if node_id in (old.layout or NO_LAYOUT).possible_rivals:
-        return _next(_without_rival(old, node_id), old.members)
+        return _next_configuration(_without_rival(old, node_id), old.members)
     if member is None:
-        known = ", ".join(old.ids)
-        raise MembershipError("not_a_member", f"{node_id} is not a member; the members are {known}")
+        member_ids = ", ".join(old.ids)
+        raise MembershipError(
+            "not_a_member", f"{node_id} is not a member; the members are {member_ids}"
+        )
     if old.voters == (node_id,):
         raise MembershipError(
             "last_voter",
@@ -181,34 +185,36 @@ def without_member(old: MemberList, node_id: str) -> MemberList:
         )
     removed = old.removed
     if member.folder:
-        removed = (*removed, (member.id, member.folder))[-REMOVED_KEPT:]
-    rest = tuple(other for other in old.members if other.id != node_id)
-    return MemberList(old.epoch + 1, rest, removed, old.incarnation, _layout_of(old, rest))
+        removed = (*removed, (member.id, member.folder))[-REMOVED_MAX:]
+    remaining = tuple(other for other in old.members if other.id != node_id)
+    return MemberList(
+        old.epoch + 1, remaining, removed, old.incarnation, _layout_of(old, remaining)
+    )
 
 
 def _without_rival(old: MemberList, node_id: str) -> MemberList:
     if old.layout is None:
         return old
-    rest = tuple(each for each in old.layout.possible_rivals if each != node_id)
-    layout = msgspec.structs.replace(old.layout, possible_rivals=rest)
+    remaining = tuple(each for each in old.layout.possible_rivals if each != node_id)
+    layout = msgspec.structs.replace(old.layout, possible_rivals=remaining)
     return msgspec.structs.replace(old, layout=layout)
 
 
 def with_voter(old: MemberList, node_id: str) -> MemberList:
     """Return the configuration in which a member that has caught up is a voter."""
-    return _replacing(old, {node_id: ("voter", None)})
+    return _with_changes(old, {node_id: ("voter", None)})
 
 
-def demoting(old: MemberList, node_id: str) -> MemberList:
+def with_learner(old: MemberList, node_id: str) -> MemberList:
     """Return the configuration in which a member is a learner."""
-    return _replacing(old, {node_id: ("learner", None)})
+    return _with_changes(old, {node_id: ("learner", None)})
 
 
 def with_layout(old: MemberList, layout: Layout) -> MemberList:
     return msgspec.structs.replace(old, epoch=old.epoch + 1, layout=layout)
 
 
-def founded(old: MemberList, founding: Founding) -> MemberList:
+def after_failover(old: MemberList, founding: Founding) -> MemberList:
     """Return the first configuration after a failover, which has only the new voters (founders) and
     the guests (see `Layout`). Unlike other changes, it may replace several voters at once. It ends
     a switchover, and lifts the lease, as no standby is left.
@@ -216,32 +222,34 @@ def founded(old: MemberList, founding: Founding) -> MemberList:
     voters = tuple(
         Member(m.id, "voter", m.folder) for m in old.members if m.id in founding.founders
     )
-    before = _layout_of(old, voters) or NO_LAYOUT
-    guests = [m for m in old.members if m.id in before.guests and m.standing == "learner"]
-    kept = {member.id: member for member in (*guests, *voters)}
-    left_out = [each for each in old.ids if founding.rank and each not in kept]
+    old_layout = _layout_of(old, voters) or NO_LAYOUT
+    guests = [m for m in old.members if m.id in old_layout.guests and m.standing == "learner"]
+    new_members = {member.id: member for member in (*guests, *voters)}
+    left_out = [each for each in old.ids if founding.rank and each not in new_members]
     layout = Layout(
-        before.regions,
-        foundings=(*before.foundings, founding)[-FOUNDINGS_KEPT:],
-        possible_rivals=(*before.possible_rivals, *left_out)[-MEMBERS_MAX:],
-        guests=before.guests,
+        old_layout.regions,
+        foundings=(*old_layout.foundings, founding)[-FOUNDING_HISTORY_MAX:],
+        possible_rivals=(*old_layout.possible_rivals, *left_out)[-MEMBERS_MAX:],
+        guests=old_layout.guests,
     )
-    return _next(msgspec.structs.replace(old, layout=layout), kept.values())
+    return _next_configuration(msgspec.structs.replace(old, layout=layout), new_members.values())
 
 
-def _layout_of(old: MemberList, rest: tuple[Member, ...]) -> Layout | None:
-    """Return the configuration's region data (`Layout`), limited to the members in `rest`."""
+def _layout_of(old: MemberList, remaining: tuple[Member, ...]) -> Layout | None:
+    """Return the configuration's region data (`Layout`), limited to the members in `remaining`."""
     if old.layout is None:
         return None
-    ids = {member.id for member in rest}
+    ids = {member.id for member in remaining}
     regions = tuple(pair for pair in old.layout.regions if pair[0] in ids)
     return msgspec.structs.replace(old.layout, regions=regions)
 
 
-def binding(old: MemberList, folders: Mapping[str, str], incarnation: str = "") -> MemberList:
+def with_bound_folders(
+    old: MemberList, folders: Mapping[str, str], incarnation: str = ""
+) -> MemberList:
     """Return the configuration with members bound to their data folders, and with the incarnation
     id set if it was missing. The voters do not change."""
-    new = _replacing(old, {node_id: (None, folder) for node_id, folder in folders.items()})
+    new = _with_changes(old, {node_id: (None, folder) for node_id, folder in folders.items()})
     return msgspec.structs.replace(new, incarnation=old.incarnation or incarnation)
 
 
@@ -250,7 +258,7 @@ def is_single_step(old: MemberList, new: MemberList) -> bool:
     return len(set(old.voters) ^ set(new.voters)) <= 1 and new.epoch == old.epoch + 1
 
 
-def _replacing(
+def _with_changes(
     old: MemberList, changes: Mapping[str, tuple[Standing | None, str | None]]
 ) -> MemberList:
     changed = []
@@ -261,9 +269,9 @@ def _replacing(
                 member.id, standing or member.standing, member.folder if folder is None else folder
             )
         )
-    return _next(old, changed)
+    return _next_configuration(old, changed)
 
 
-def _next(old: MemberList, members: Iterable[Member]) -> MemberList:
+def _next_configuration(old: MemberList, members: Iterable[Member]) -> MemberList:
     ordered = tuple(sorted(members, key=lambda member: member.id))
     return MemberList(old.epoch + 1, ordered, old.removed, old.incarnation, old.layout)

@@ -14,7 +14,7 @@ from .incarnation import OTHER_INCARNATION
 
 logger = logging.getLogger("quorate.consensus.mesh")
 
-WORDS = {
+EXPLANATIONS = {
     "bad_proof": "it has another cluster secret",
     "other_cluster": "it belongs to another cluster",
     "removed": "it was removed from this cluster",
@@ -40,7 +40,7 @@ WORDS = {
 }
 
 # Reasons from a peer that stop this node, with the message for each.
-ENDS = {
+FATAL_MESSAGES = {
     "removed": (
         "{} says that this node was removed from the cluster; to add it again, start it with an "
         "empty data folder and --join"
@@ -51,7 +51,7 @@ ENDS = {
         "again"
     ),
 }
-LEFT_OVER = (
+OLD_INCARNATION_MESSAGE = (
     "{} refuse this node: its data is left over from an earlier incarnation of the "
     "cluster, which has since been restored or started anew; move its data folder away "
     "and start it empty, with --join"
@@ -59,38 +59,38 @@ LEFT_OVER = (
 
 # The peer may be right and this node stale. Sent so that a doubted leader can transfer leadership.
 IN_DOUBT = "folder_in_doubt"
-REPORTED_REASONS = frozenset({*ENDS, IN_DOUBT, OTHER_INCARNATION})
+REPORTED_REASONS = frozenset({*FATAL_MESSAGES, IN_DOUBT, OTHER_INCARNATION})
 
 # Also caused by simultaneous dials and by shutdowns, so it is logged only from the 8th time.
-OFTEN_HARMLESS = {"hung_up": 8}
+LOG_THRESHOLDS = {"hung_up": 8}
 
 
 def explanation(counters: Counters, peer: str) -> str:
     """Return why the last connection to `peer` was refused, or "" if no reason is known."""
     reason = counters.refusals.get(peer, "")
-    is_sure = counters.dropped[reason] >= OFTEN_HARMLESS.get(reason, 1)
-    return WORDS.get(reason, "") if is_sure else ""
+    is_significant = counters.dropped[reason] >= LOG_THRESHOLDS.get(reason, 1)
+    return EXPLANATIONS.get(reason, "") if is_significant else ""
 
 
-def report(counters: Counters, reason: str, whom: str) -> None:
+def log_refusal(counters: Counters, reason: str, peer: str) -> None:
     """Log a refusal on its 1st, 2nd, 4th, 8th ... occurrence, because both sides redial forever."""
-    times = counters.dropped[reason]
-    if times < OFTEN_HARMLESS.get(reason, 1):
+    occurrences = counters.dropped[reason]
+    if occurrences < LOG_THRESHOLDS.get(reason, 1):
         return
-    if reason in WORDS and times & (times - 1) == 0:
+    if reason in EXPLANATIONS and occurrences & (occurrences - 1) == 0:
         text = "connection with %s refused: %s (%s, occurrence %d)"
-        logger.warning(text, whom, WORDS[reason], reason, times)
+        logger.warning(text, peer, EXPLANATIONS[reason], reason, occurrences)
 
 
-def report_known_otherwise(counters: Counters, peer: str) -> None:
+def log_folder_mismatch(counters: Counters, peer: str) -> None:
     """Log, with the same backoff, that a possibly stale peer rejects this node's data folder."""
     counters.dropped["known_otherwise"] += 1
-    times = counters.dropped["known_otherwise"]
-    if times & (times - 1) == 0:
+    occurrences = counters.dropped["known_otherwise"]
+    if occurrences & (occurrences - 1) == 0:
         logger.warning(
             "%s knows this node with another data folder: either that peer is behind, or you "
             "must remove this node from the cluster before adding it with its new folder "
             "(occurrence %d)",
             peer,
-            times,
+            occurrences,
         )

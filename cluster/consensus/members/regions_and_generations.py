@@ -9,7 +9,7 @@ The generation is therefore the high part of the Raft term. This has three conse
 * A member that has voted for a founding rejects the previous leader, also after a restart.
 * No entry of the new generation has the same index and term as an entry that was lost.
 * A node drops the messages of a later generation, because their terms leap further than
-  `TERM_LEAP_MAX`. Only the founding vote and `regions/old_generation_fencing.py` move it to that
+  `TERM_JUMP_MAX`. Only the founding vote and `regions/old_generation_fencing.py` move it to that
   generation.
 """
 
@@ -21,7 +21,7 @@ import msgspec
 
 TERMS_PER_GENERATION = 10**10
 TERM_MAX = 1 << 52  # The most for a founding. Terms then stay within JavaScript's integers.
-FOUNDINGS_KEPT = 32
+FOUNDING_HISTORY_MAX = 32
 
 
 def generation_of(term: int) -> int:
@@ -62,7 +62,7 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
             return False
         if index <= self.committed:
             return True
-        terms = [own for first, own in self.tail if first <= index]
+        terms = [tail_term for first_index, tail_term in self.tail if first_index <= index]
         return index <= self.cut and terms[-1:] == [term]
 
     def ends_in(self, term: int) -> bool:
@@ -78,7 +78,7 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
         return self.generation == other.generation and not {*self.founders} & {*other.founders}
 
 
-def rivals_in(
+def competing_failovers(
     own: tuple[Founding, ...], theirs: tuple[Founding, ...]
 ) -> tuple[Founding, Founding] | None:
     """Return the first pair of competing failovers in two nodes' failover histories, or None."""
@@ -126,7 +126,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
         return next((region for member, region in self.regions if member == node_id), "")
 
     def members_in(self, region: str) -> tuple[str, ...]:
-        return tuple(member for member, own in self.regions if own == region)
+        return tuple(member for member, member_region in self.regions if member_region == region)
 
 
 NO_LAYOUT = Layout()

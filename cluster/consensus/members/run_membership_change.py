@@ -20,34 +20,34 @@ RETRY_S = 0.01
 async def change_members(
     core: Core,
     wake: Callable[[], None],
-    enter: Callable[[ProposalCallback], None],
+    start_change: Callable[[ProposalCallback], None],
     timeout_ms: int,
 ) -> MemberList:
     """Make a change and return the new configuration. Raises MembershipError."""
-    ended: asyncio.Future[tuple[ProposalOutcome, object]] = (
+    completion: asyncio.Future[tuple[ProposalOutcome, object]] = (
         asyncio.get_running_loop().create_future()
     )
 
     def done(outcome: ProposalOutcome, result: object) -> None:
-        if not ended.done():
-            ended.set_result((outcome, result))
+        if not completion.done():
+            completion.set_result((outcome, result))
 
     deadline = now() + timeout_ms / 1000
     while True:
         try:
-            enter(done)
+            start_change(done)
             break
         except MembershipError as error:
-            if not error.is_brief or now() > deadline:
+            if not error.is_transient or now() > deadline:
                 raise
         await asyncio.sleep(RETRY_S)
     wake()
     try:
         async with asyncio.timeout(deadline - now()):
-            outcome, result = await ended
+            outcome, result = await completion
     except TimeoutError:
         outcome, result = ProposalOutcome.UNKNOWN, f"not committed within {timeout_ms} ms"
     if outcome is ProposalOutcome.APPLIED:
-        return core.roster.current
+        return core.member_tracker.current
     code = "refused" if outcome is ProposalOutcome.REFUSED else "unknown"
     raise MembershipError(code, str(result))

@@ -20,11 +20,11 @@ from cluster.consensus.public_types import ConsensusStartError
 logger = logging.getLogger("quorate.consensus.listener")
 
 BACKLOG = 128
-ACCEPTED_AT_ONCE = 16
+ACCEPT_BATCH_MAX = 16
 ACCEPT_PAUSE_S = 0.1
 OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
-Welcome = Callable[[socket.socket, str], None]
+OnAccept = Callable[[socket.socket, str], None]
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -56,8 +56,8 @@ class Listener:
         self._protected = protected
         self._socket: socket.socket | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._pause: asyncio.TimerHandle | None = None
-        self._welcome: Welcome = lambda accepted, address: accepted.close()
+        self._resume_timer: asyncio.TimerHandle | None = None
+        self._on_accept: OnAccept = lambda accepted, address: accepted.close()
 
     def bind(self) -> None:
         """Takes the port without accepting yet; ConsensusStartError names the port and the fix."""
@@ -92,17 +92,17 @@ class Listener:
             "raft_tls_ca, raft_tls_cert and raft_tls_key, or listen on 127.0.0.1"
         )
 
-    def start(self, welcome: Welcome) -> None:
-        """Calls `welcome(socket, address of the other side)` for every connection."""
-        self._welcome = welcome
+    def start(self, on_accept: OnAccept) -> None:
+        """Calls `on_accept(socket, address of the other side)` for every connection."""
+        self._on_accept = on_accept
         self._loop = asyncio.get_running_loop()
         self._resume()
 
     def release(self) -> None:
         """Close the listening socket, if there is one."""
-        if self._pause is not None:
-            self._pause.cancel()
-            self._pause = None
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
+            self._resume_timer = None
         if self._socket is None:
             return
         if self._loop is not None:
@@ -111,13 +111,13 @@ class Listener:
         self._socket = None
 
     def _resume(self) -> None:
-        self._pause = None
+        self._resume_timer = None
         if self._loop is not None and self._socket is not None:
             self._loop.add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
         """Accept a limited number of connections, so that a flood cannot starve the event loop."""
-        for _ in range(ACCEPTED_AT_ONCE):
+        for _ in range(ACCEPT_BATCH_MAX):
             if self._socket is None:
                 return
             try:
@@ -125,29 +125,29 @@ class Listener:
             except BlockingIOError:
                 return
             except OSError as error:
-                self._failed(error)
+                self._on_accept_error(error)
                 return
             accepted.setblocking(False)
             # If the connection is already closed, its reader will notice.
             with contextlib.suppress(OSError):
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._welcome(accepted, str(address[0]))
+            self._on_accept(accepted, str(address[0]))
 
-    def _failed(self, error: OSError) -> None:
+    def _on_accept_error(self, error: OSError) -> None:
         """Count an accept error, and pause briefly if resources ran out. Listening always
         resumes."""
         name = f"accept_{errno.errorcode.get(error.errno or 0, 'unknown').lower()}"
         self._counters.errors[name] += 1
         if error.errno not in OUT_OF_RESOURCES:
             return  # a connection that was gone before it was accepted
-        times = self._counters.errors[name]
-        if times & (times - 1) == 0:
+        occurrences = self._counters.errors[name]
+        if occurrences & (occurrences - 1) == 0:
             logger.error(
                 "cannot accept connections: %s (occurrence %d); raise the limit of open files, "
                 "or free memory if the error is about memory or buffers",
                 error.strerror,
-                times,
+                occurrences,
             )
         if self._loop is not None and self._socket is not None:
             self._loop.remove_reader(self._socket)
-            self._pause = self._loop.call_later(ACCEPT_PAUSE_S, self._resume)
+            self._resume_timer = self._loop.call_later(ACCEPT_PAUSE_S, self._resume)

@@ -19,7 +19,7 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from cluster.consensus.counters import Counters
-from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS, report
+from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS, log_refusal
 from cluster.consensus.public_types import ConsensusConfig
 from cluster.consensus.pysyncobj_patches import now, token, uniform
 
@@ -41,11 +41,11 @@ CONNECT_TIMEOUT_S = 1.0
 PING_AFTER_S = 0.5
 SILENCE_MAX_S = 10.0
 # After this silence (over two pings), a new process with the same id may replace a link.
-TWIN_SILENCE_S = 1.2
+REPLACE_LINK_AFTER_S = 1.2
 CERTIFICATES_EVERY_S = 5.0
-BOOT_BYTES = 8
-INTRODUCE_EVERY_S = 0.5
-INTRODUCE_LOG_S = 10.0
+BOOT_ID_BYTES = 8
+JOIN_RETRY_S = 0.5
+JOIN_LOG_EVERY_S = 10.0
 
 
 # A bounded set of accepted connections that have not yet authenticated.
@@ -85,8 +85,8 @@ class PendingConnections(Generic[T]):
         self._sources.setdefault(source, {})[connection] = None
         if len(self._source_of) <= self._limit:
             return None
-        most = max(self._sources.values(), key=len)
-        oldest = next(iter(most))
+        largest_group = max(self._sources.values(), key=len)
+        oldest = next(iter(largest_group))
         self.remove(oldest)
         return oldest
 
@@ -168,8 +168,8 @@ class Mesh:
         self._cluster_id = b""
         self._folder_id = ""
         self._incarnation = ""
-        self._peers: dict[str, asyncio.Task[None] | None] = {}
-        self._boot_id = token(BOOT_BYTES)
+        self._dial_tasks: dict[str, asyncio.Task[None] | None] = {}
+        self._boot_id = token(BOOT_ID_BYTES)
         self._links: dict[str, Link] = {}
         self._dialing: set[Link] = set()
         self._pending: PendingConnections[Link] = PendingConnections()
@@ -178,11 +178,11 @@ class Mesh:
         protected = config.cluster_secret is not None or config.tls is not None
         self._listener = Listener(config.listen, counters, protected=protected)
         self._resolver = Resolver()
-        self._welcomes: set[asyncio.Task[None]] = set()
+        self._accept_tasks: set[asyncio.Task[None]] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
         self._started = False
-        self._introduced: asyncio.Future[bytes] | None = None
+        self._cluster_id_future: asyncio.Future[bytes] | None = None
         self.reason_to_refuse: Callable[[str, str, str | None], str] = (
             lambda node_id, folder_id, incarnation: ""
         )
@@ -210,22 +210,22 @@ class Mesh:
 
     async def introduce(self) -> bytes:
         """Asks the given members for the cluster's id until one answers."""
-        self._introduced = asyncio.get_running_loop().create_future()
+        self._cluster_id_future = asyncio.get_running_loop().create_future()
         waited = 0.0
-        while not self._introduced.done():
+        while not self._cluster_id_future.done():
             for peer in self._config.peers:
                 link = await self._dial(peer)
                 if link is not None:
                     await asyncio.wait([link.closed], timeout=CONNECT_TIMEOUT_S)
-            if not self._introduced.done():
-                if waited % INTRODUCE_LOG_S == 0:
+            if not self._cluster_id_future.done():
+                if waited % JOIN_LOG_EVERY_S == 0:
                     names = ", ".join(self._config.peers)
                     logger.warning(
                         "cannot join the cluster yet: none of %s answers; still trying", names
                     )
-                waited += INTRODUCE_EVERY_S
-                await asyncio.sleep(INTRODUCE_EVERY_S)
-        return self._introduced.result()
+                waited += JOIN_RETRY_S
+                await asyncio.sleep(JOIN_RETRY_S)
+        return self._cluster_id_future.result()
 
     def identify(self, cluster_id: bytes, folder_id: str) -> None:
         """Set the ids that this node presents to peers. Call this before `start()`."""
@@ -234,13 +234,13 @@ class Mesh:
 
     async def start(self) -> None:
         self._started = True
-        self._listener.start(self._welcome)
+        self._listener.start(self._on_accept)
         self._tasks = [
             asyncio.create_task(self._keep_alive()),
-            asyncio.create_task(self._keep_certified()),
+            asyncio.create_task(self._reload_certificates()),
         ]
-        for peer in self._peers:
-            self._peers[peer] = asyncio.create_task(self._keep_dialed(peer))
+        for peer in self._dial_tasks:
+            self._dial_tasks[peer] = asyncio.create_task(self._redial_loop(peer))
 
     async def close(self) -> None:
         self.abort()
@@ -248,7 +248,7 @@ class Mesh:
             with contextlib.suppress(asyncio.CancelledError):
                 await task
         self._tasks = []
-        self._peers = {}
+        self._dial_tasks = {}
 
     def abort(self) -> None:
         """Drops everything at once, as a crash would."""
@@ -260,14 +260,14 @@ class Mesh:
             link.close("")
 
     def _all_tasks(self) -> list[asyncio.Task[None]]:
-        return [*self._tasks, *(task for task in self._peers.values() if task is not None)]
+        return [*self._tasks, *(task for task in self._dial_tasks.values() if task is not None)]
 
     # Network -------------------------------------------------------------------------------
 
     def folder(self, peer: str) -> str:
         link = self._links.get(peer)
-        known = link.hello.folder_id if link is not None and link.hello is not None else ""
-        return self._folder_id if peer == self.node_id else known
+        peer_folder = link.hello.folder_id if link is not None and link.hello is not None else ""
+        return self._folder_id if peer == self.node_id else peer_folder
 
     def incarnation_of(self, peer: str) -> str | None:
         link = self._links.get(peer)
@@ -282,8 +282,8 @@ class Mesh:
         return self.reason_to_refuse(peer, self.folder(peer), self.incarnation_of(peer))
 
     def set_peers(self, peers: tuple[str, ...]) -> None:
-        for peer in [peer for peer in self._peers if peer not in peers]:
-            task = self._peers.pop(peer)
+        for peer in [peer for peer in self._dial_tasks if peer not in peers]:
+            task = self._dial_tasks.pop(peer)
             if task is not None:
                 task.cancel()
             link = self._links.get(peer)
@@ -291,9 +291,9 @@ class Mesh:
                 link.refuse(self._refusal(peer) or "not_a_member")
         self.revalidate_peers()
         for peer in peers:
-            if peer not in self._peers and peer != self.node_id:
-                self._peers[peer] = (
-                    asyncio.create_task(self._keep_dialed(peer)) if self._started else None
+            if peer not in self._dial_tasks and peer != self.node_id:
+                self._dial_tasks[peer] = (
+                    asyncio.create_task(self._redial_loop(peer)) if self._started else None
                 )
 
     def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool:
@@ -356,14 +356,14 @@ class Mesh:
             return "this_node_itself" if hello.boot_id == self._boot_id else "same_id_twice"
         if refusal := self.reason_to_refuse(hello.node_id, hello.folder_id, hello.incarnation):
             return refusal
-        if link.dialed not in (None, hello.node_id):
+        if link.dialed_peer not in (None, hello.node_id):
             return "wrong_member"
         current = self._links.get(hello.node_id)
         if current is None or current.hello is None:
             return ""
         if current.hello.boot_id != hello.boot_id:
             # If the old process had died, its link would be closed or silent.
-            alive = self.clock() - current.last_read < TWIN_SILENCE_S
+            alive = self.clock() - current.last_read < REPLACE_LINK_AFTER_S
             return "same_id_twice" if alive else ""
         preferred = min(self.node_id, hello.node_id)
         if current.initiator == preferred and link.initiator != preferred:
@@ -372,14 +372,18 @@ class Mesh:
 
     def _learn_cluster_id(self, hello: Hello) -> str:
         """Learn the cluster id from a member's `Hello`, while this node waits to be added."""
-        if self._introduced is not None and not self._introduced.done() and hello.cluster_id:
-            self._introduced.set_result(hello.cluster_id)
+        if (
+            self._cluster_id_future is not None
+            and not self._cluster_id_future.done()
+            and hello.cluster_id
+        ):
+            self._cluster_id_future.set_result(hello.cluster_id)
         return "introduction"
 
-    def refused(self, link: Link, reason: str) -> None:
+    def on_refused(self, link: Link, reason: str) -> None:
         """Queue a `Refused` event for a peer that rejected this connection."""
         if reason in REPORTED_REASONS:
-            self.inbox.append(Refused(link.dialed or link.peer, reason))
+            self.inbox.append(Refused(link.dialed_peer or link.peer, reason))
             self.wake()
 
     def link_up(self, link: Link) -> None:
@@ -405,10 +409,10 @@ class Mesh:
             self.inbox.append(Disconnected(link.peer, link.epoch))
             self.wake()
         elif reason:
-            whom = link.dialed or " at ".join(filter(None, (link.peer, link.source)))
-            report(self.counters, reason, whom)
-            if link.dialed is not None:
-                self.counters.refusals[link.dialed] = reason
+            peer_label = link.dialed_peer or " at ".join(filter(None, (link.peer, link.source)))
+            log_refusal(self.counters, reason, peer_label)
+            if link.dialed_peer is not None:
+                self.counters.refusals[link.dialed_peer] = reason
 
     def _forget(self, link: Link) -> None:
         self._dialing.discard(link)
@@ -422,7 +426,7 @@ class Mesh:
 
     # Tasks ---------------------------------------------------------------------------------
 
-    async def _keep_dialed(self, peer: str) -> None:
+    async def _redial_loop(self, peer: str) -> None:
         """Redial whenever the link is down. The larger id starts later, to avoid duplicate
         links."""
         delay = REDIAL_MIN_S
@@ -466,24 +470,24 @@ class Mesh:
             link.close("hung_up")  # A TLS listener resets the connection without a reason.
         except (OSError, TimeoutError):
             self._dialing.discard(link)  # An unreachable peer is not worth reporting.
-            self.counters.refusals.pop(link.dialed or "", None)
+            self.counters.refusals.pop(link.dialed_peer or "", None)
             return False
         return True
 
-    def _welcome(self, accepted: socket.socket, address: str) -> None:
+    def _on_accept(self, accepted: socket.socket, address: str) -> None:
         """Register an accepted socket as pending at once, as the TLS handshake can take seconds."""
         link = Link(self, self._key, None)
         link.source = address
         evicted = self._pending.add(link, source_of(address))
         if evicted is not None:
             evicted.close("too_many_strangers")
-        link.expect_handshake()
-        task = asyncio.create_task(self._greet(link, accepted))
+        link.start_handshake_timer()
+        task = asyncio.create_task(self._open_accepted(link, accepted))
         link.closed.add_done_callback(lambda _: task.cancel())
-        self._welcomes.add(task)
-        task.add_done_callback(self._welcomes.discard)
+        self._accept_tasks.add(task)
+        task.add_done_callback(self._accept_tasks.discard)
 
-    async def _greet(self, link: Link, accepted: socket.socket) -> None:
+    async def _open_accepted(self, link: Link, accepted: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         tls = self.certificates.server if self.certificates is not None else None
         try:
@@ -496,21 +500,21 @@ class Mesh:
 
     async def _keep_alive(self) -> None:
         """Ping idle links, and close silent ones unless this node itself was stalled."""
-        expected = self.clock() + PING_AFTER_S
+        due_at = self.clock() + PING_AFTER_S
         while True:
             await asyncio.sleep(PING_AFTER_S)
-            late = self.clock() - expected
-            expected = self.clock() + PING_AFTER_S
+            loop_lag_s = self.clock() - due_at
+            due_at = self.clock() + PING_AFTER_S
             for link in list(self._links.values()):
                 if link.state is not LinkState.UP:
                     continue
                 if not link.has_written:
                     link.send(Ping())
                 link.has_written = False
-                if self.clock() - link.last_read > SILENCE_MAX_S and late < 1.0:
+                if self.clock() - link.last_read > SILENCE_MAX_S and loop_lag_s < 1.0:
                     link.close("silent_link")
 
-    async def _keep_certified(self) -> None:
+    async def _reload_certificates(self) -> None:
         """Looks for new certificates, so that replacing them needs no restart."""
         while self.certificates is not None:
             self.certificates.warn_of_expiry()

@@ -21,7 +21,9 @@ from cluster.fast_zlib import crc32
 PROTOCOL = 2
 FRAME = struct.Struct("<IIII")  # head length, blob length, crc of head, crc of blob
 FRAME_HEAD_BYTES = FRAME.size
-CHECKED = struct.Struct("<III")  # The fields of the frame header that the head's CRC covers.
+CRC_COVERED_FIELDS = struct.Struct(
+    "<III"
+)  # The fields of the frame header that the head's CRC covers.
 FRAME_BYTES_MAX = 32 << 20
 HEAD_BYTES_MAX = 64 << 10
 NUMBER_MAX = 1 << 62  # far beyond any log, far below where files and formats overflow
@@ -305,14 +307,14 @@ def encode_frame(message: Message, blob: Blob = EMPTY) -> bytes:
     """Encode a frame's header and message; the caller writes `blob.parts` after it. The last result
     is cached, so a message for several peers is encoded once."""
     global _latest
-    latest, blob_crc, frame = _latest
-    if message is latest and blob_crc == blob.crc:
+    last_message, blob_crc, frame = _latest
+    if message is last_message and blob_crc == blob.crc:
         return frame
     head, blob_size, blob_crc = _encode(message), blob.size, blob.crc
     size = len(head)
     if size > HEAD_BYTES_MAX or size + blob_size > FRAME_BYTES_MAX:
         raise FrameError("oversize_out")
-    crc = crc32(head, crc32(CHECKED.pack(size, blob_size, blob_crc)))
+    crc = crc32(head, crc32(CRC_COVERED_FIELDS.pack(size, blob_size, blob_crc)))
     frame = FRAME.pack(size, blob_size, crc, blob_crc) + head
     _latest = message, blob_crc, frame
     return frame
@@ -323,7 +325,7 @@ class FrameDecoder:
 
     def __init__(self, bytes_max: int = FRAME_BYTES_MAX) -> None:
         self._parts: list[bytes] = []  # The bytes of an incomplete frame.
-        self._missing = 0  # How many more bytes that frame is known to need.
+        self._missing_bytes = 0  # How many more bytes that frame is known to need.
         self.bytes_max = bytes_max
 
     def feed(self, data: bytes) -> list[tuple[Message, Part]]:
@@ -333,8 +335,8 @@ class FrameDecoder:
         """Yield frames lazily, because handling one may change `bytes_max` for the next."""
         if self._parts:
             self._parts.append(data)
-            self._missing -= len(data)
-            if self._missing > 0:
+            self._missing_bytes -= len(data)
+            if self._missing_bytes > 0:
                 return
             data, self._parts = b"".join(self._parts), []
         offset, size, end = 0, len(data), 0
@@ -343,14 +345,14 @@ class FrameDecoder:
                 head_size, blob_size, head_crc, blob_crc = FRAME.unpack_from(data, offset)
                 if head_size > HEAD_BYTES_MAX or head_size + blob_size > self.bytes_max:
                     raise FrameError("oversize")
-                middle = start + head_size
-                end = middle + blob_size
+                blob_start = start + head_size
+                end = blob_start + blob_size
                 if size < end:
                     break
-                head = data[start:middle]
-                blob = memoryview(data)[middle:end] if blob_size else b""
-                check = crc32(CHECKED.pack(head_size, blob_size, blob_crc))
-                if crc32(head, check) != head_crc or crc32(blob) != blob_crc:
+                head = data[start:blob_start]
+                blob = memoryview(data)[blob_start:end] if blob_size else b""
+                header_crc = crc32(CRC_COVERED_FIELDS.pack(head_size, blob_size, blob_crc))
+                if crc32(head, header_crc) != head_crc or crc32(blob) != blob_crc:
                     raise FrameError("bad_crc")
                 offset = end
                 try:
@@ -361,7 +363,7 @@ class FrameDecoder:
         finally:
             if offset < size:
                 self._parts = [data[offset:]]
-                self._missing = max(end, offset + FRAME_HEAD_BYTES) - size
+                self._missing_bytes = max(end, offset + FRAME_HEAD_BYTES) - size
 
     @property
     def is_inside_frame(self) -> bool:

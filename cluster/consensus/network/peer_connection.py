@@ -56,14 +56,14 @@ class LinkState(enum.Enum):
 class Link(asyncio.Protocol):
     """A dialed or accepted peer connection. `peer` is set once its `Hello` has arrived."""
 
-    def __init__(self, mesh: Mesh, key: bytes, dialed: str | None) -> None:
+    def __init__(self, mesh: Mesh, key: bytes, dialed_peer: str | None) -> None:
         self._mesh = mesh
         self._transport: asyncio.Transport | None = None
         self._decoder = FrameDecoder(HEAD_BYTES_MAX)  # The limit is raised after a valid Hello.
-        self.dialed = dialed
+        self.dialed_peer = dialed_peer
         self.source = ""  # the address an accepted connection came from
-        self.certified: frozenset[str] | None = None  # the ids in its certificate, with TLS
-        self.handshake = Handshake(key, is_dialer=dialed is not None)
+        self.certificate_ids: frozenset[str] | None = None  # the ids in its certificate, with TLS
+        self.handshake = Handshake(key, is_dialer=dialed_peer is not None)
         self.state = LinkState.GREETING
         self.peer = ""
         self.epoch = 0
@@ -74,20 +74,20 @@ class Link(asyncio.Protocol):
         self.last_read = mesh.clock()
         self.has_written = False  # Whether anything was sent since the last keep-alive check.
         self.closed = asyncio.get_running_loop().create_future()
-        self._deadline: asyncio.TimerHandle | None = None
+        self._handshake_timer: asyncio.TimerHandle | None = None
 
     @property
     def initiator(self) -> str:
-        return self._mesh.node_id if self.dialed is not None else self.peer
+        return self._mesh.node_id if self.dialed_peer is not None else self.peer
 
     @property
     def is_receiving(self) -> bool:
         return self._decoder.is_inside_frame
 
-    def expect_handshake(self) -> None:
+    def start_handshake_timer(self) -> None:
         """Start the handshake timeout."""
-        self._deadline = asyncio.get_running_loop().call_later(
-            self._mesh.handshake_timeout_s, self._give_up
+        self._handshake_timer = asyncio.get_running_loop().call_later(
+            self._mesh.handshake_timeout_s, self._on_handshake_timeout
         )
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -97,18 +97,18 @@ class Link(asyncio.Protocol):
             return
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         if self._mesh.certificates is not None:
-            self.certified = node_ids(transport.get_extra_info("peercert"))
-            if self.dialed is not None and self.dialed not in self.certified:
+            self.certificate_ids = node_ids(transport.get_extra_info("peercert"))
+            if self.dialed_peer is not None and self.dialed_peer not in self.certificate_ids:
                 self.close("wrong_certificate")
                 return
-        self._tune()
-        if self._deadline is None:
-            self.expect_handshake()
+        self._set_socket_options()
+        if self._handshake_timer is None:
+            self.start_handshake_timer()
         greeting = self.handshake.begin()
         if greeting:
             self._transport.write(greeting)
 
-    def _tune(self) -> None:
+    def _set_socket_options(self) -> None:
         """Disable Nagle's algorithm and set a short timeout for unacknowledged data. After a
         partition, TCP would back off for longer than the partition lasted, while reconnecting is
         immediate. A paused peer is not affected, because its kernel still acknowledges."""
@@ -126,35 +126,35 @@ class Link(asyncio.Protocol):
         mesh.counters.bytes_in += len(data)
         try:
             if self.state is LinkState.GREETING:
-                self._greet(data)
+                self._feed_handshake(data)
             elif self.state is not LinkState.CLOSED:
-                self._frames(data)
+                self._handle_frames(data)
         except (HandshakeError, FrameError) as error:
             self.close(error.reason)
 
-    def greet(self) -> None:
+    def send_hello(self) -> None:
         """Send this node's `Hello`."""
         hello = self._mesh.hello()
         self.announced_incarnation = hello.incarnation
         self.send(hello)
 
-    def _greet(self, data: bytes) -> None:
+    def _feed_handshake(self, data: bytes) -> None:
         answer = self.handshake.feed(data)
         if answer and self._transport is not None:
             self._transport.write(answer)
         if self.handshake.rest is None:
             return
         self.state = LinkState.HELLO
-        if self.dialed is not None:
-            self.greet()
+        if self.dialed_peer is not None:
+            self.send_hello()
         if self.handshake.rest:
-            self._frames(self.handshake.rest)
+            self._handle_frames(self.handshake.rest)
 
-    def _frames(self, data: bytes) -> None:
+    def _handle_frames(self, data: bytes) -> None:
         mesh = self._mesh
         for message, blob in self._decoder.frames(data):
             if self.state is not LinkState.UP or isinstance(message, (Hello, Refusal)):
-                self._introduce(message)
+                self._handle_control_message(message)
             else:
                 mesh.counters.frames_in += 1
                 mesh.receive(self, message, blob)
@@ -165,9 +165,9 @@ class Link(asyncio.Protocol):
         else:  # More data follows at once. Handling each read here would starve other callbacks.
             mesh.wake()
 
-    def _introduce(self, message: Message) -> None:
+    def _handle_control_message(self, message: Message) -> None:
         if isinstance(message, Refusal):
-            self._mesh.refused(self, message.reason)
+            self._mesh.on_refused(self, message.reason)
             raise HandshakeError("refused_by_peer")
         if self.state is LinkState.HELLO:
             self._handle_hello(message)
@@ -179,16 +179,16 @@ class Link(asyncio.Protocol):
             raise HandshakeError("no_hello")
         self.hello = message
         self.peer = message.node_id
-        if self.certified is not None and message.node_id not in self.certified:
+        if self.certificate_ids is not None and message.node_id not in self.certificate_ids:
             raise HandshakeError("wrong_certificate")
         refusal = self._mesh.rejection_reason(self)
         if refusal:
             self.refuse(refusal)
             return
-        if self._deadline is not None:
-            self._deadline.cancel()
-        if self.dialed is None:
-            self.greet()
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
+        if self.dialed_peer is None:
+            self.send_hello()
         self.state = LinkState.UP
         self._decoder.bytes_max = FRAME_BYTES_MAX
         self._mesh.link_up(self)
@@ -207,12 +207,12 @@ class Link(asyncio.Protocol):
             and self.hello is not None
             and self.hello.incarnation is not None
         ):
-            self.greet()
+            self.send_hello()
 
     def refuse(self, reason: str) -> None:
         """Close the link, first sending the reason if the peer needs it, or `Hello` to a joining
         node. A node of another cluster gets `Hello` too, so that it can tell what is wrong."""
-        if reason in ("introduction", "other_cluster") and self.dialed is None:
+        if reason in ("introduction", "other_cluster") and self.dialed_peer is None:
             self.send(self._mesh.hello())
         elif reason in REPORTED_REASONS:
             self.send(Refusal(reason))
@@ -261,7 +261,7 @@ class Link(asyncio.Protocol):
         elif self.state is LinkState.UP:
             self._finish("")
         else:
-            self._finish("connection_lost" if self.dialed is None else "hung_up")
+            self._finish("connection_lost" if self.dialed_peer is None else "hung_up")
 
     def close(self, reason: str) -> None:
         """Drops the connection at once; `reason` is counted ("" counts nothing)."""
@@ -274,15 +274,15 @@ class Link(asyncio.Protocol):
             return
         was_up = self.state is LinkState.UP
         self.state = LinkState.CLOSED
-        if self._deadline is not None:
-            self._deadline.cancel()
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
         if reason:
             self._mesh.counters.dropped[reason] += 1
         if not self.closed.done():
             self.closed.set_result(None)
         self._mesh.link_down(self, reason, was_up=was_up)
 
-    def _give_up(self) -> None:
+    def _on_handshake_timeout(self) -> None:
         if self.state in (LinkState.GREETING, LinkState.HELLO):
             self.close("handshake_timeout")
 
@@ -319,31 +319,31 @@ class Handshake:
     def __init__(self, key: bytes, *, is_dialer: bool, nonce: bytes | None = None) -> None:
         self._key = key
         self._is_dialer = is_dialer
-        self._own = nonce or os.urandom(NONCE_BYTES)
-        self._theirs = b""
+        self._own_nonce = nonce or os.urandom(NONCE_BYTES)
+        self._peer_nonce = b""
         self._buffer = b""
         self.rest: bytes | None = None
 
     def begin(self) -> bytes:
-        return MAGIC + self._own if self._is_dialer else b""
+        return MAGIC + self._own_nonce if self._is_dialer else b""
 
     def feed(self, data: bytes) -> bytes:
         """Consume received bytes and return the reply. On HandshakeError, close the connection."""
         self._buffer += data
         answer = b""
-        if not self._theirs:
+        if not self._peer_nonce:
             if not MAGIC.startswith(self._buffer[: len(MAGIC)]):
                 is_tls = self._buffer[:2] in TLS_RECORDS
                 raise HandshakeError("tls_on_one_side" if is_tls else "bad_greeting")
             if len(self._buffer) < GREETING_BYTES:
                 return b""
-            self._theirs = self._take(GREETING_BYTES)[len(MAGIC) :]
-            answer = self._prove() if self._is_dialer else MAGIC + self._own
+            self._peer_nonce = self._take(GREETING_BYTES)[len(MAGIC) :]
+            answer = self._own_proof() if self._is_dialer else MAGIC + self._own_nonce
         if len(self._buffer) >= PROOF_BYTES and self.rest is None:
-            if not hmac.compare_digest(self._take(PROOF_BYTES), self._expected()):
+            if not hmac.compare_digest(self._take(PROOF_BYTES), self._expected_proof()):
                 raise HandshakeError("bad_proof")
             if not self._is_dialer:
-                answer += self._prove()
+                answer += self._own_proof()
             self.rest = self._buffer
         return answer
 
@@ -351,15 +351,17 @@ class Handshake:
         taken, self._buffer = self._buffer[:count], self._buffer[count:]
         return taken
 
-    def _prove(self) -> bytes:
+    def _own_proof(self) -> bytes:
         return self._digest(self._is_dialer)
 
-    def _expected(self) -> bytes:
+    def _expected_proof(self) -> bytes:
         return self._digest(not self._is_dialer)
 
     def _digest(self, of_dialer: bool) -> bytes:
         dialer, listener = (
-            (self._own, self._theirs) if self._is_dialer else (self._theirs, self._own)
+            (self._own_nonce, self._peer_nonce)
+            if self._is_dialer
+            else (self._peer_nonce, self._own_nonce)
         )
-        part = b"dialer\n" if of_dialer else b"listener\n"
-        return hmac.digest(self._key, part + dialer + listener, "sha256")
+        role = b"dialer\n" if of_dialer else b"listener\n"
+        return hmac.digest(self._key, role + dialer + listener, "sha256")

@@ -15,7 +15,7 @@ import threading
 CACHED_TIMEOUT_S = 0.5  # The longest wait for DNS when a cached result exists.
 
 
-def known_without_asking(host: str) -> list[str] | None:
+def static_addresses(host: str) -> list[str] | None:
     if host == "localhost":
         return ["127.0.0.1", "::1"]
     try:
@@ -29,59 +29,59 @@ class Resolver:
     """A caching DNS resolver for use on one event loop."""
 
     def __init__(self) -> None:
-        self._asked: dict[str, asyncio.Future[list[str]]] = {}
-        self._found: dict[str, list[str]] = {}
+        self._pending_lookups: dict[str, asyncio.Future[list[str]]] = {}
+        self._cache: dict[str, list[str]] = {}
 
     async def addresses(self, host: str) -> list[str]:
         """Return the host's addresses. Raises OSError if the lookup fails and nothing is cached."""
-        known = known_without_asking(host)
-        if known is not None:
-            return known
-        answer = self._asked.get(host) or self._ask(host)
-        older = self._found.get(host)
+        static = static_addresses(host)
+        if static is not None:
+            return static
+        lookup = self._pending_lookups.get(host) or self._start_lookup(host)
+        cached = self._cache.get(host)
         try:
-            async with asyncio.timeout(CACHED_TIMEOUT_S if older else None):
-                await asyncio.wait((answer,))  # `shield` logs errors that come after the timeout
-                return answer.result()
+            async with asyncio.timeout(CACHED_TIMEOUT_S if cached else None):
+                await asyncio.wait((lookup,))  # `shield` logs errors that come after the timeout
+                return lookup.result()
         except (OSError, TimeoutError):
-            if older is None:
+            if cached is None:
                 raise
-            return older
+            return cached
 
-    def _ask(self, host: str) -> asyncio.Future[list[str]]:
+    def _start_lookup(self, host: str) -> asyncio.Future[list[str]]:
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[list[str]] = loop.create_future()
-        answer.add_done_callback(lambda done: self._answered(host, done))
-        self._asked[host] = answer
+        lookup: asyncio.Future[list[str]] = loop.create_future()
+        lookup.add_done_callback(lambda done: self._on_lookup_done(host, done))
+        self._pending_lookups[host] = lookup
 
-        def finish(found: list[str], error: OSError | None) -> None:
-            if answer.done():
+        def finish(addresses: list[str], error: OSError | None) -> None:
+            if lookup.done():
                 return
             if error is not None:
-                answer.set_exception(error)
+                lookup.set_exception(error)
             else:
-                answer.set_result(found)
+                lookup.set_result(addresses)
 
         def work() -> None:
-            found: list[str] = []
+            addresses: list[str] = []
             failure: OSError | None = None
             try:
-                found = look_up(host)
+                addresses = look_up(host)
             except OSError as error:
                 failure = error
             except UnicodeError as error:  # The name is not valid for DNS.
                 failure = OSError(f"{host!r} is not a host name: {error}")
             with contextlib.suppress(RuntimeError):  # the loop is gone
-                loop.call_soon_threadsafe(finish, found, failure)
+                loop.call_soon_threadsafe(finish, addresses, failure)
 
         # A daemon thread, because a hung lookup in a pool would block the process from exiting.
         threading.Thread(target=work, name=f"resolve {host}", daemon=True).start()
-        return answer
+        return lookup
 
-    def _answered(self, host: str, answer: asyncio.Future[list[str]]) -> None:
-        del self._asked[host]
-        if not answer.cancelled() and answer.exception() is None:
-            self._found[host] = answer.result()
+    def _on_lookup_done(self, host: str, lookup: asyncio.Future[list[str]]) -> None:
+        del self._pending_lookups[host]
+        if not lookup.cancelled() and lookup.exception() is None:
+            self._cache[host] = lookup.result()
 
 
 def look_up(host: str) -> list[str]:

@@ -55,7 +55,7 @@ def reason_of(error: BaseException) -> str:
     """Return the counter name for a failed TLS handshake."""
     text = str(error)
     if isinstance(error, ssl.SSLError):
-        return next((reason for mark, reason in _REASONS if mark in text), "tls_failed")
+        return next((reason for pattern, reason in _REASONS if pattern in text), "tls_failed")
     return "handshake_timeout" if isinstance(error, TimeoutError) else "connection_lost"
 
 
@@ -71,13 +71,13 @@ def read_stamps(
     stamps = []
     for setting, path in files:
         try:
-            found = os.stat(path)  # noqa: PTH116 - symlinks are followed on purpose
+            stat = os.stat(path)  # noqa: PTH116 - symlinks are followed on purpose
         except OSError as error:
             raise error_type(
                 f"{setting} = '{path}' cannot be read: {error.strerror}; correct the path, or make "
                 "the file with: quorate tls ca, quorate tls cert"
             ) from error
-        stamps.append((found.st_ino, found.st_size, found.st_mtime_ns))
+        stamps.append((stat.st_ino, stat.st_size, stat.st_mtime_ns))
     return tuple(stamps)
 
 
@@ -90,8 +90,8 @@ class Certificates:
         self._node_id = node_id
         self._stamps: tuple[tuple[int, int, int], ...] = ()
         self._last_error = ""
-        self._warned = datetime.min.replace(tzinfo=UTC)
-        self.expires = self._warned
+        self._warned_at = datetime.min.replace(tzinfo=UTC)
+        self.expires = self._warned_at
         self._load()
 
     @property
@@ -106,7 +106,7 @@ class Certificates:
         """Reload changed files and return True. Invalid files are logged once, and the old ones
         stay."""
         try:
-            if read_stamps(self._named(), ConsensusStartError) == self._stamps:
+            if read_stamps(self._files_by_setting(), ConsensusStartError) == self._stamps:
                 return False
             self._load()
         except ConsensusStartError as error:
@@ -126,15 +126,15 @@ class Certificates:
         return True
 
     def days_left(self, now: datetime | None = None) -> float:
-        left = self.expires - (now or datetime.now(UTC))
-        return round(left / timedelta(days=1), 2)
+        remaining = self.expires - (now or datetime.now(UTC))
+        return round(remaining / timedelta(days=1), 2)
 
     def warn_of_expiry(self, now: datetime | None = None) -> bool:
         """Log a warning, at most once a day, if the certificate expires soon."""
         now = now or datetime.now(UTC)
-        if self.expires - now > EXPIRY_WARNING or now - self._warned < timedelta(days=1):
+        if self.expires - now > EXPIRY_WARNING or now - self._warned_at < timedelta(days=1):
             return False
-        self._warned = now
+        self._warned_at = now
         logger.warning(
             "%s expires in %.1f days: replace it; the node reloads it without a restart",
             self._files.cert,
@@ -143,14 +143,14 @@ class Certificates:
         return True
 
     def _load(self) -> None:
-        self._stamps = read_stamps(self._named(), ConsensusStartError)
+        self._stamps = read_stamps(self._files_by_setting(), ConsensusStartError)
         server = self._context(ssl.PROTOCOL_TLS_SERVER)
         client = self._context(ssl.PROTOCOL_TLS_CLIENT)
         certificate = self._handshake_with_self(server, client)
         if self._node_id not in node_ids(certificate):
-            found = ", ".join(sorted(node_ids(certificate))) or "no node"
+            certificate_ids = ", ".join(sorted(node_ids(certificate))) or "no node"
             raise ConsensusStartError(
-                f"raft_tls_cert = '{self._files.cert}' is for {found}, this node is "
+                f"raft_tls_cert = '{self._files.cert}' is for {certificate_ids}, this node is "
                 f"{self._node_id}; issue one with: quorate tls cert --node {self._node_id}"
             )
         if self._files.key.stat().st_mode & 0o007:
@@ -161,7 +161,7 @@ class Certificates:
         self.expires = datetime.fromtimestamp(expires, UTC)
         self._server, self._client = server, client
 
-    def _named(self) -> tuple[tuple[str, Path], ...]:
+    def _files_by_setting(self) -> tuple[tuple[str, Path], ...]:
         files = self._files
         return (
             ("raft_tls_ca", files.ca),

@@ -26,17 +26,17 @@ from cluster.consensus.raft_protocol import Core
 from cluster.consensus.safety_guards import majority
 
 POLL_S = 0.02
-REPLY_S = 1.0
+SURVEY_TIMEOUT_S = 1.0
 AGAIN_S = 0.1
 DOUBT_S = 3.0  # A reason to refuse must last this long, because the primary may have just died.
 RECENT_CONTACT_MS = 1_000
-FOUNDING_S = 4.0
-FOUNDINGS_MAX = 4
+ELECTION_TIMEOUT_S = 4.0
+ELECTION_ATTEMPTS_MAX = 4
 
 Replies = dict[str, SurveyReply]
 
 
-class FailedOver(NamedTuple):
+class FailoverResult(NamedTuple):
     """A finished failover. `silent_s` is the time since the standby last heard the old leader.
     `absent` are the new voters to which this node is not connected."""
 
@@ -53,7 +53,7 @@ async def fail_over(
     at_ms: int,
     by: str,
     approve: Callable[[], Awaitable[None]] | None = None,
-) -> FailedOver:
+) -> FailoverResult:
     """Make the members of `region`, which include this node, the voters of a new generation.
     `at_ms` is the wall-clock time of this call, and `by` is the operator. `approve()` runs when the
     failover has become possible and nothing has changed yet, and its exceptions pass through.
@@ -68,11 +68,11 @@ async def fail_over(
             f"the failover was not started, because this node is not in the region {region}: "
             "send the request to a member in that region",
         )
-    before, contact_at = _applied(core), now() - core.regions.lease.silent_s()
+    earlier_foundings, contact_at = _applied_foundings(core), now() - core.regions.lease.silent_s()
     began_at = now()
 
     def is_done() -> bool:
-        return _applied(core) != before and core.engine.leader() is not None
+        return _applied_foundings(core) != earlier_foundings and core.engine.leader() is not None
 
     if approve is not None:
         await _until_safe(core, region, is_done, ignore_obstacles=ignore_obstacles)
@@ -83,32 +83,32 @@ async def fail_over(
         except MembershipError as error:
             if not attempt:
                 raise
-            raise _unfinished(str(error)) from None
+            raise _unfinished_error(str(error)) from None
         if replies and not attempt:
             contact_at = now() - min(reply.silent_ms for reply in replies.values()) / 1000
         if replies:
             order = FoundNow(_next_term(replies), region, at_ms + _ms_since(began_at), by)
-            _order_founding(core, order, replies, by_commit=attempt % 2 == 1)
-        if await _until(is_done, FOUNDING_S):
+            _trigger_election(core, order, replies, by_commit=attempt % 2 == 1)
+        if await _until(is_done, ELECTION_TIMEOUT_S):
             break
-        if attempt + 1 == FOUNDINGS_MAX:
-            raise _unfinished(f"the members in the region {region} did not elect a leader")
-    absent = tuple(peer for peer in core.roster.voters if not core.network.epoch(peer))
-    return FailedOver(_applied(core)[-1], now() - contact_at, absent)
+        if attempt + 1 == ELECTION_ATTEMPTS_MAX:
+            raise _unfinished_error(f"the members in the region {region} did not elect a leader")
+    absent = tuple(peer for peer in core.member_tracker.voters if not core.network.epoch(peer))
+    return FailoverResult(_applied_foundings(core)[-1], now() - contact_at, absent)
 
 
 def _ms_since(at: float) -> int:
     return round((now() - at) * 1000)
 
 
-def _applied(core: Core) -> tuple[Founding, ...]:
-    return (core.roster.at(core.engine.applied_index).layout or NO_LAYOUT).foundings
+def _applied_foundings(core: Core) -> tuple[Founding, ...]:
+    return (core.member_tracker.at(core.engine.applied_index).layout or NO_LAYOUT).foundings
 
 
-def _unfinished(why: str) -> MembershipError:
+def _unfinished_error(reason: str) -> MembershipError:
     return MembershipError(
         "unknown",
-        f"the failover was started and is not finished: {why}. Run `quorate cluster failover` "
+        f"the failover was started and is not finished: {reason}. Run `quorate cluster failover` "
         "again",
     )
 
@@ -119,26 +119,28 @@ async def _until_safe(
     """Wait until a founding may start, and return the replies of the region's members. The result
     is empty if a founding has succeeded in the meantime."""
     last_safe_at = now()
-    give_up_at = last_safe_at + 2 * (DOUBT_S + core.regions.lease.period_ms / 1000)
+    deadline = last_safe_at + 2 * (DOUBT_S + core.regions.lease.period_ms / 1000)
     while True:
         replies = await _survey(core)
         if is_done():
             return {}
         founders = core.regions.require_region(region)
-        own = {peer: reply for peer, reply in replies.items() if peer in founders}
-        why = _refusal(core, region, replies, own)
-        if not why and not ignore_obstacles:
-            why = _competing_failover_reason(region, own) or _obstacle(own)
-        if not why and not any(reply.must_wait for reply in own.values()):
-            return own
-        if not why:  # One late reply during the wait for the lease must not end that wait.
+        region_replies = {peer: reply for peer, reply in replies.items() if peer in founders}
+        reason = _refusal(core, region, replies, region_replies)
+        if not reason and not ignore_obstacles:
+            reason = _competing_failover_reason(region, region_replies) or _describe_blockers(
+                region_replies
+            )
+        if not reason and not any(reply.must_wait for reply in region_replies.values()):
+            return region_replies
+        if not reason:  # One late reply during the wait for the lease must not end that wait.
             last_safe_at = now()
-        if core.halted or now() > (last_safe_at + DOUBT_S if why else give_up_at):
-            why = why or (
+        if core.halted or now() > (last_safe_at + DOUBT_S if reason else deadline):
+            reason = reason or (
                 f"the region {region} still hears from the primary's leader at times, so a "
                 "failover is not safe"
             )
-            raise MembershipError("unsafe", why)
+            raise MembershipError("unsafe", reason)
         await asyncio.sleep(AGAIN_S)
 
 
@@ -150,21 +152,27 @@ async def _survey(core: Core) -> Replies:
     def fresh() -> Replies:
         return {p: r for p, r in regions.replies.items() if r.survey.stamp_ms >= stamp_ms}
 
-    await _until(lambda: set(filter(core.network.epoch, core.roster.others)) <= {*fresh()}, REPLY_S)
-    return fresh() | {core.config.node_id: regions.describe(Survey(stamp_ms, 0, 0))}
+    await _until(
+        lambda: set(filter(core.network.epoch, core.member_tracker.others)) <= {*fresh()},
+        SURVEY_TIMEOUT_S,
+    )
+    return fresh() | {core.config.node_id: regions.survey_reply(Survey(stamp_ms, 0, 0))}
 
 
-def _refusal(core: Core, region: str, replies: Replies, own: Replies) -> str:
+def _refusal(core: Core, region: str, replies: Replies, region_replies: Replies) -> str:
     """Return why a failover would be unsafe, or ""."""
-    founders, current = core.regions.layout.members_in(region), core.roster.current
-    needed = majority(len(founders))
-    if len(own) < needed:
-        missing = ", ".join(peer for peer in founders if peer not in own)
+    founders, current = core.regions.layout.members_in(region), core.member_tracker.current
+    quorum = majority(len(founders))
+    if len(region_replies) < quorum:
+        missing = ", ".join(peer for peer in founders if peer not in region_replies)
         return (
-            f"only {len(own)} of the {len(founders)} members of {region} answer, and a failover "
-            f"needs {needed}: start {missing}, or restore a backup"
+            f"only {len(region_replies)} of the {len(founders)} members of {region} answer, and a "
+            f"failover needs {quorum}: start {missing}, or restore a backup"
         )
-    if sum(generation_of(reply.own_term) > reply.generation for reply in own.values()) >= needed:
+    if (
+        sum(generation_of(reply.own_term) > reply.generation for reply in region_replies.values())
+        >= quorum
+    ):
         return ""  # An earlier failover has taken the region from the primary, and must finish.
     leader = core.engine.leader()
     if leader in founders:
@@ -175,19 +183,21 @@ def _refusal(core: Core, region: str, replies: Replies, own: Replies) -> str:
         peer for peer, reply in replies.items() if reply.silent_ms < RECENT_CONTACT_MS
     )
     voting = {p for p, r in replies.items() if generation_of(r.own_term) == current.generation}
-    if in_contact or core.roster.is_majority(voting):
-        sign = f"{in_contact[0]} hears a leader" if in_contact else "a majority of the voters is up"
+    if in_contact or core.member_tracker.is_majority(voting):
+        evidence = (
+            f"{in_contact[0]} hears a leader" if in_contact else "a majority of the voters is up"
+        )
         return (
-            f"the primary still answers ({sign}): use `quorate cluster switchover --to {region}`, "
-            "which loses nothing"
+            f"the primary still answers ({evidence}): use `quorate cluster switchover --to "
+            f"{region}`, which loses nothing"
         )
     return ""
 
 
-def _competing_failover_reason(region: str, own: Replies) -> str:
+def _competing_failover_reason(region: str, region_replies: Replies) -> str:
     """Return why another region could fail over too, or "". The most complete log decides, because
     this node's own configuration may be out of date."""
-    newest = max(own.values(), key=lambda r: (r.generation, r.last_term, r.last_index))
+    newest = max(region_replies.values(), key=lambda r: (r.generation, r.last_term, r.last_index))
     if (successor := newest.successor) in ("", region):
         return ""
     return (
@@ -199,17 +209,25 @@ def _competing_failover_reason(region: str, own: Replies) -> str:
     )
 
 
-def _obstacle(own: Replies) -> str:
-    found = [f"{peer} {reply.obstacle}" for peer, reply in sorted(own.items()) if reply.obstacle]
-    return f"{'; '.join(found)}. Correct that, or fail over with --force" if found else ""
+def _describe_blockers(region_replies: Replies) -> str:
+    blockers = [
+        f"{peer} {reply.obstacle}"
+        for peer, reply in sorted(region_replies.items())
+        if reply.obstacle
+    ]
+    return f"{'; '.join(blockers)}. Correct that, or fail over with --force" if blockers else ""
 
 
-def _next_term(own: Replies) -> int:
-    first_term = (max(reply.generation for reply in own.values()) + 1) * TERMS_PER_GENERATION
-    return max(first_term, *(reply.own_term + 1 for reply in own.values()))
+def _next_term(region_replies: Replies) -> int:
+    first_term = (
+        max(reply.generation for reply in region_replies.values()) + 1
+    ) * TERMS_PER_GENERATION
+    return max(first_term, *(reply.own_term + 1 for reply in region_replies.values()))
 
 
-def _order_founding(core: Core, order: FoundNow, own: Replies, *, by_commit: bool) -> None:
+def _trigger_election(
+    core: Core, order: FoundNow, region_replies: Replies, *, by_commit: bool
+) -> None:
     """Tell the member with the most complete log to start the failover election.
 
     After a change of leader, the log with the latest term may lack an entry that another member
@@ -218,22 +236,22 @@ def _order_founding(core: Core, order: FoundNow, own: Replies, *, by_commit: boo
     """
 
     def completeness(peer: str) -> tuple[int, int, int, int, str]:
-        reply = own[peer]
+        reply = region_replies[peer]
         commit = reply.commit_index if by_commit else 0
         return reply.generation, commit, reply.last_term, reply.last_index, peer
 
-    best = max(own, key=completeness)
+    best = max(region_replies, key=completeness)
     if best != core.config.node_id:
         core.send_queue.send(best, order)
     elif not core.halted:
-        core.regions.found(order)
+        core.regions.start_failover_election(order)
         core.run_soon()
 
 
 async def _until(condition: Callable[[], bool], seconds: float) -> bool:
-    give_up_at = now() + seconds
+    deadline = now() + seconds
     while not condition():
-        if now() > give_up_at:
+        if now() > deadline:
             return False
         await asyncio.sleep(POLL_S)
     return True

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import math
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.election import Election
@@ -32,17 +32,17 @@ class Lease(RaftComponent):
     and the other members give them. `period_ms` is 0 if the cluster has no lease.
     """
 
-    def __init__(self, shared: Shared, election: Election) -> None:
-        super().__init__(shared)
+    def __init__(self, dependencies: RaftDependencies, election: Election) -> None:
+        super().__init__(dependencies)
         self._election = election
         self.period_ms = self._layout_period_ms()
         self.is_held = False
-        self._until = -math.inf
+        self._expires_at = -math.inf
         self._grants: dict[str, float] = {}  # The time from which each member's grant counts.
         self._granted_at = now()  # An earlier process may have granted the lease just now.
 
     def _layout_period_ms(self) -> int:
-        return (self._roster.current.layout or NO_LAYOUT).lease_ms
+        return (self._member_tracker.current.layout or NO_LAYOUT).lease_ms
 
     # The leader ----------------------------------------------------------------------------
 
@@ -57,33 +57,33 @@ class Lease(RaftComponent):
             return
         if not self.period_ms and self._engine.is_leader:
             # A member that learns of the lease waits a whole period from then on.
-            self.is_held, self._until = True, math.inf
+            self.is_held, self._expires_at = True, math.inf
         self.period_ms = period_ms
-        self._until = min(self._until, now() + period_ms / 1000)
+        self._expires_at = min(self._expires_at, now() + period_ms / 1000)
         self._grants.clear()
 
     def leadership_ended(self) -> None:
-        self.is_held, self._until = False, -math.inf
+        self.is_held, self._expires_at = False, -math.inf
         self._grants.clear()
 
-    def granted(self, peer: str, since: float) -> None:
+    def record_grant(self, peer: str, since: float) -> None:
         """Record a member's grant, and extend the lease as far as all regions allow."""
         self._grants[peer] = max(since, self._grants.get(peer, since))
         self.extend()
 
     def extend(self) -> None:
-        layout = self._roster.current.layout or NO_LAYOUT
+        layout = self._member_tracker.current.layout or NO_LAYOUT
         self._grants[self._config.node_id] = since = now()
         for region in layout.names:
             times = sorted(self._grants.get(each, -math.inf) for each in layout.members_in(region))
             since = min(since, times[-majority(len(times))])
-        self._until = max(self._until, since + self.period_ms / 1000)
-        self.is_held = self.is_held or now() < self._until
+        self._expires_at = max(self._expires_at, since + self.period_ms / 1000)
+        self.is_held = self.is_held or now() < self._expires_at
 
     def enforce(self) -> None:
         """Step down if the lease has expired. That ends all proposals and all dispatching. The next
         leader accepts no proposal until it holds the lease."""
-        if self.is_held and now() >= self._until:
+        if self.is_held and now() >= self._expires_at:
             logger.warning(
                 "%s, so this region stops accepting and starting jobs. If the standby is down, "
                 "run `quorate cluster lease off`",

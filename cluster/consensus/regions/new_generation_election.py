@@ -14,9 +14,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.members.member_list import MemberList, config_entry, founded
+from cluster.consensus.members.member_list import MemberList, after_failover, config_entry
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Founding, generation_of
 from cluster.consensus.network.message_format import FoundingAsk, FoundingVote, FoundNow
 from cluster.consensus.safety_guards import majority
@@ -24,33 +24,36 @@ from cluster.consensus.safety_guards import majority
 logger = logging.getLogger("quorate.consensus.founding")
 
 
-def later_than(own: MemberList, foundings: tuple[Founding, ...]) -> list[Founding]:
-    """Return the failovers in `foundings` that are newer than those in the configuration `own`."""
-    known = (own.layout or NO_LAYOUT).foundings
-    return [each for each in foundings if not known or each.term > known[-1].term]
+def foundings_after(members: MemberList, foundings: tuple[Founding, ...]) -> list[Founding]:
+    """Return the failovers in `foundings` that are newer than those in the configuration
+    `members`."""
+    known_foundings = (members.layout or NO_LAYOUT).foundings
+    return [
+        each for each in foundings if not known_foundings or each.term > known_foundings[-1].term
+    ]
 
 
-def has_more_than(journal: Journal, commit: int, founding: Founding) -> bool:
+def would_lose_entries(journal: Journal, commit: int, founding: Founding) -> bool:
     """Return whether the failover `founding` would discard entries that this node may have applied.
     After a restart, those can reach beyond `commit`.
     """
     if not founding.inherits(commit, journal.term_at(commit) or 0):
         return True
-    at_cut, after_cut = journal.term_at(founding.cut), journal.term_at(founding.cut + 1)
-    if at_cut is None or after_cut is None:
+    cut_term, next_term = journal.term_at(founding.cut), journal.term_at(founding.cut + 1)
+    if cut_term is None or next_term is None:
         return False
-    is_previous = generation_of(after_cut) < founding.generation
+    is_old_generation = generation_of(next_term) < founding.generation
     # Entries that follow another entry at the cut are those of a deposed leader.
-    return is_previous and founding.ends_in(at_cut)
+    return is_old_generation and founding.ends_in(cut_term)
 
 
-class Founder(RaftComponent):
+class FailoverElection(RaftComponent):
     """Runs the failover election on one node, as the candidate or as a voter. A node is neither
     unless `may_leave()` says that it is free to leave its generation.
     """
 
-    def __init__(self, shared: Shared, may_leave: Callable[[], bool]) -> None:
-        super().__init__(shared)
+    def __init__(self, dependencies: RaftDependencies, may_leave: Callable[[], bool]) -> None:
+        super().__init__(dependencies)
         self._may_leave = may_leave
         self._proposed: MemberList | None = None
         self._votes: set[str] = set()
@@ -59,7 +62,11 @@ class Founder(RaftComponent):
         """Start a failover election with this node as the candidate, if it may. On success, the new
         configuration appears in the roster.
         """
-        node_id, journal, current = self._config.node_id, self._journal, self._roster.current
+        node_id, journal, current = (
+            self._config.node_id,
+            self._journal,
+            self._member_tracker.current,
+        )
         term = order.new_term
         if node_id not in founders or not self._may_vote_in(term):
             return
@@ -67,31 +74,31 @@ class Founder(RaftComponent):
         for index in range(commit + 1, journal.last_index + 1):
             tail.setdefault(journal.term_at(index) or 0, index)
         tail = tail or {journal.last_term: journal.last_index}
-        firsts = tuple((index, of) for of, index in tail.items())
+        term_starts = tuple((index, entry_term) for entry_term, index in tail.items())
         founding = Founding(
-            term, founders, commit, journal.last_index, firsts, order.at_ms, order.by, rank
+            term, founders, commit, journal.last_index, term_starts, order.at_ms, order.by, rank
         )
-        self._proposed = founded(current, founding)
+        self._proposed = after_failover(current, founding)
         self._engine.vote_in(term, node_id)
         self._votes = set()
-        ask = FoundingAsk((self._proposed.layout or NO_LAYOUT).foundings)
+        vote_request = FoundingAsk((self._proposed.layout or NO_LAYOUT).foundings)
         for peer in founders:
             if peer != node_id:
-                self._send_queue.send_when_durable(peer, ask)
+                self._send_queue.send_when_durable(peer, vote_request)
         self.on_vote(node_id, FoundingVote(term))
 
     def _may_vote_in(self, term: int) -> bool:
-        is_new = generation_of(term) > self._roster.current.generation
+        is_new = generation_of(term) > self._member_tracker.current.generation
         return is_new and term > self._engine.term and self._may_leave()
 
-    def on_ask(self, peer: str, message: FoundingAsk) -> None:
+    def on_vote_request(self, peer: str, message: FoundingAsk) -> None:
         """Vote, unless this node has entries that the candidate lacks."""
-        later = later_than(self._roster.current, message.foundings)
-        if not later or not self._may_vote_in(later[-1].term):
+        newer_foundings = foundings_after(self._member_tracker.current, message.foundings)
+        if not newer_foundings or not self._may_vote_in(newer_foundings[-1].term):
             return
-        if not has_more_than(self._journal, self._engine.commit_index, later[0]):
-            self._engine.vote_in(later[-1].term, peer)
-            self._send_queue.send_when_durable(peer, FoundingVote(later[-1].term))
+        if not would_lose_entries(self._journal, self._engine.commit_index, newer_foundings[0]):
+            self._engine.vote_in(newer_foundings[-1].term, peer)
+            self._send_queue.send_when_durable(peer, FoundingVote(newer_foundings[-1].term))
 
     def on_vote(self, peer: str, message: FoundingVote) -> None:
         proposed, engine = self._proposed, self._engine

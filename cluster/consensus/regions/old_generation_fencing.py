@@ -19,24 +19,24 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.members.regions_and_generations import (
     NO_LAYOUT,
     Founding,
+    competing_failovers,
     precedence,
-    rivals_in,
 )
 from cluster.consensus.network.message_format import Founded
 
-from .new_generation_election import has_more_than, later_than
+from .new_generation_election import foundings_after, would_lose_entries
 
 logger = logging.getLogger("quorate.consensus.fencing")
 
-RIVAL = (
+COMPETING_FAILOVER_MESSAGE = (
     "another failover made %s the voters of a rival generation %d. Those nodes are being fenced. "
     "Recover their jobs with `quorate cluster lost`"
 )
-FENCED = (
+FENCED_MESSAGE = (
     "this node is fenced: a failover made {} the voters of generation {}, after log entry {}. "
     "Recover the jobs that only this node has with `quorate cluster lost --data {}`. Then move "
     "that folder away, start the node with --join, and add it with `quorate cluster add {} "
@@ -46,7 +46,7 @@ FENCED = (
 
 def fenced_text(founding: Founding, folder: object, node_id: str) -> str:
     founders = ", ".join(founding.founders)
-    return FENCED.format(founders, founding.generation, founding.cut, folder, node_id)
+    return FENCED_MESSAGE.format(founders, founding.generation, founding.cut, folder, node_id)
 
 
 class Fencing(RaftComponent):
@@ -54,12 +54,12 @@ class Fencing(RaftComponent):
     announced failover has excluded it.
     """
 
-    def __init__(self, shared: Shared, fail: Callable[[str], None]) -> None:
-        super().__init__(shared)
+    def __init__(self, dependencies: RaftDependencies, fail: Callable[[str], None]) -> None:
+        super().__init__(dependencies)
         self._fail = fail
         self._connected: set[str] = set()  # This includes nodes that are no longer members.
         self._announced: tuple[Founding, ...] = ()
-        self.mark_folder: Callable[[Founding, str], None] = lambda founding, why: None
+        self.mark_folder: Callable[[Founding, str], None] = lambda founding, reason: None
 
     def peer_connected(self, peer: str) -> None:
         self._connected = {peer, *filter(self._network.epoch, self._connected)}
@@ -68,7 +68,7 @@ class Fencing(RaftComponent):
 
     def announce(self) -> None:
         """Tell all peers about a failover that has been committed since the last call."""
-        layout = self._roster.at(self._engine.applied_index).layout or NO_LAYOUT
+        layout = self._member_tracker.at(self._engine.applied_index).layout or NO_LAYOUT
         if layout.foundings != self._announced:
             self._announced = layout.foundings
             self._notify_all(Founded(layout.foundings))
@@ -78,36 +78,40 @@ class Fencing(RaftComponent):
             self._send_queue.send(peer, message)
 
     def on_founded(self, peer: str, message: Founded) -> None:
-        node_id, current, engine = self._config.node_id, self._roster.current, self._engine
+        node_id, current, engine = self._config.node_id, self._member_tracker.current, self._engine
         history = (current.layout or NO_LAYOUT).foundings
-        if rivals := rivals_in(history, message.foundings):
+        if rivals := competing_failovers(history, message.foundings):
             own, theirs = rivals
             if precedence(history, own) < precedence(message.foundings, theirs):
                 self._fence(theirs, message)
             else:
-                logger.warning(RIVAL, ", ".join(theirs.founders), theirs.generation)
+                logger.warning(
+                    COMPETING_FAILOVER_MESSAGE, ", ".join(theirs.founders), theirs.generation
+                )
             return
-        later = later_than(current, message.foundings)
-        if not later:
+        newer_foundings = foundings_after(current, message.foundings)
+        if not newer_foundings:
             return
         if node_id in (current.layout or NO_LAYOUT).guests and node_id not in current.voters:
             # A guest with committed entries that were given up cannot follow the new generation.
             # It keeps running, because those entries may tell it to start its own cluster.
             commit = engine.commit_index
-            can_follow = later[0].inherits(commit, self._journal.term_at(commit) or 0)
-            if can_follow and engine.term < later[-1].term:
-                engine.adopt_term(later[-1].term)
+            can_follow = newer_foundings[0].inherits(commit, self._journal.term_at(commit) or 0)
+            if can_follow and engine.term < newer_foundings[-1].term:
+                engine.adopt_term(newer_foundings[-1].term)
             return
         # A node that joined later and is replaying the old log does not find its folder there.
         was_member = current.has_bound(node_id, self._network.folder(node_id))
-        is_left_out = was_member and any(node_id not in each.founders for each in later)
-        if is_left_out or has_more_than(self._journal, engine.commit_index, later[0]):
-            self._fence(later[0], message)
-        elif engine.term < later[-1].term:
-            engine.adopt_term(later[-1].term)
+        is_left_out = was_member and any(node_id not in each.founders for each in newer_foundings)
+        if is_left_out or would_lose_entries(
+            self._journal, engine.commit_index, newer_foundings[0]
+        ):
+            self._fence(newer_foundings[0], message)
+        elif engine.term < newer_foundings[-1].term:
+            engine.adopt_term(newer_foundings[-1].term)
 
-    def _fence(self, founding: Founding, news: Founded) -> None:
-        why = fenced_text(founding, self._config.data_dir, self._config.node_id)
-        self.mark_folder(founding, why)
-        self._notify_all(news)
-        self._fail(why)
+    def _fence(self, founding: Founding, announcement: Founded) -> None:
+        reason = fenced_text(founding, self._config.data_dir, self._config.node_id)
+        self.mark_folder(founding, reason)
+        self._notify_all(announcement)
+        self._fail(reason)

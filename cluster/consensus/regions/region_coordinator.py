@@ -12,8 +12,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
-from cluster.consensus.members.change_safety_rules import Membership
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
+from cluster.consensus.members.change_safety_rules import MembershipChanger
 from cluster.consensus.members.member_list import with_layout
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout, generation_of
 from cluster.consensus.network.message_format import (
@@ -31,9 +31,9 @@ from cluster.consensus.replication.election import Election
 from cluster.consensus.replication.replicator import Replicator
 
 from .lease import Lease
-from .new_generation_election import Founder
+from .new_generation_election import FailoverElection
 from .old_generation_fencing import Fencing
-from .switchover_decisions import REGION, RegionLayout
+from .switchover_decisions import REGION, RegionPlacement
 
 SURVEY_EVERY_S = 1.0
 SURVEYS_PER_LEASE = 10
@@ -51,61 +51,65 @@ class Regions(RaftComponent):
     """Coordinates one node's multi-region features: standby lag, switchover, the lease, failover
     and fencing.
 
-    The owner sets `is_allowed`, which says whether all members understand a `Layout`, and
-    `obstacle`, the reason why this node could not do a leader's work.
+    The owner sets `is_layout_allowed`, which says whether all members understand a `Layout`, and
+    `leadership_blocker`, the reason why this node could not do a leader's work.
     """
 
     def __init__(
         self,
-        shared: Shared,
+        dependencies: RaftDependencies,
         election: Election,
         replicator: Replicator,
-        membership: Membership,
+        membership: MembershipChanger,
         fail: Callable[[str], None],
     ) -> None:
-        super().__init__(shared)
+        super().__init__(dependencies)
         self._membership = membership
         self._replicator = replicator
-        self._has_region = REGION in shared.config.meta
-        self.is_allowed: Callable[[], bool] = lambda: False
-        self.obstacle = ""
-        self.lag = Lag(shared, replicator)
-        self.lease = Lease(shared, election)
-        self.placement = RegionLayout(shared, membership, replicator)
-        self.fencing = Fencing(shared, fail)
-        self.founder = Founder(
-            shared, lambda: bool(self.layout.regions) and not self.lease.wait_s()
+        self._has_region = REGION in dependencies.config.meta
+        self.is_layout_allowed: Callable[[], bool] = lambda: False
+        self.leadership_blocker = ""
+        self.lag = Lag(dependencies, replicator)
+        self.lease = Lease(dependencies, election)
+        self.placement = RegionPlacement(dependencies, membership, replicator)
+        self.fencing = Fencing(dependencies, fail)
+        self.failover_election = FailoverElection(
+            dependencies, lambda: bool(self.layout.regions) and not self.lease.wait_s()
         )
         self.replies: dict[str, SurveyReply] = {}  # The latest of each member.
-        self._surveyed = (0, 0, 0.0)  # term, configuration index, time
+        self._last_survey = (0, 0, 0.0)  # term, configuration index, time
         membership.lag_s = self.lag.seconds
         self.handlers: dict[type[Message], Callable[[str, Any], None]] = {
             Survey: self._on_survey,
             SurveyReply: self._on_reply,
-            FoundNow: lambda _, message: self.found(message),
-            FoundingAsk: self.founder.on_ask,
-            FoundingVote: self.founder.on_vote,
+            FoundNow: lambda _, message: self.start_failover_election(message),
+            FoundingAsk: self.failover_election.on_vote_request,
+            FoundingVote: self.failover_election.on_vote,
             Founded: self.fencing.on_founded,
         }
 
-    def set_layout_validator(self, machine: KnowsRegions) -> None:
+    def attach_machine(self, machine: KnowsRegions) -> None:
         """Let the state machine decide whether a `Layout` is allowed, and who its guests are."""
-        self.is_allowed = machine.allows_regions
+        self.is_layout_allowed = machine.allows_regions
         self.placement.named_guests = machine.guests
 
     @property
     def layout(self) -> Layout:
-        return self._roster.current.layout or NO_LAYOUT
+        return self._member_tracker.current.layout or NO_LAYOUT
 
     @property
     def is_in_use(self) -> bool:
-        roster = self._roster
-        return self._has_region or bool(roster.learners) or roster.current.layout is not None
+        member_tracker = self._member_tracker
+        return (
+            self._has_region
+            or bool(member_tracker.learners)
+            or member_tracker.current.layout is not None
+        )
 
     @property
     def has_left_generation(self) -> bool:
         """True if this node's term belongs to a failover that is not in its log yet."""
-        return generation_of(self._engine.term) > self._roster.current.generation
+        return generation_of(self._engine.term) > self._member_tracker.current.generation
 
     @property
     def is_bound(self) -> bool:
@@ -113,10 +117,10 @@ class Regions(RaftComponent):
         has joined replays the log from before its own membership.
         """
         own = self._config.node_id
-        return self._roster.current.has_bound(own, self._network.folder(own))
+        return self._member_tracker.current.has_bound(own, self._network.folder(own))
 
     def voting_regions(self) -> list[str]:
-        regions = map(self.placement.region_of, self._roster.current.voters)
+        regions = map(self.placement.region_of, self._member_tracker.current.voters)
         return sorted(set(filter(None, regions)))
 
     def tick(self) -> str | None:
@@ -125,9 +129,9 @@ class Regions(RaftComponent):
         if not self._engine.is_leader:
             return None
         self.lag.sample()
-        if self.is_allowed():
+        if self.is_layout_allowed():
             self.placement.step()
-        if self._roster.current.layout is not None:
+        if self._member_tracker.current.layout is not None:
             self._survey_if_due()
         return self.placement.successor()
 
@@ -135,11 +139,15 @@ class Regions(RaftComponent):
 
     def _survey_if_due(self) -> None:
         every_s = min(SURVEY_EVERY_S, self.lease.period_ms / 1000 / SURVEYS_PER_LEASE)
-        term, index, at = self._surveyed
-        is_news = (term, index) != (self._engine.term, self._roster.index)
+        term, index, surveyed_at = self._last_survey
+        has_changed = (term, index) != (self._engine.term, self._member_tracker.index)
         # A member grants nothing before it has heard this leader's first append, so ask again.
-        if is_news or self.lease.is_missing or now() - at >= (every_s or SURVEY_EVERY_S):
-            self._surveyed = self._engine.term, self._roster.index, now()
+        if (
+            has_changed
+            or self.lease.is_missing
+            or now() - surveyed_at >= (every_s or SURVEY_EVERY_S)
+        ):
+            self._last_survey = self._engine.term, self._member_tracker.index, now()
             self.survey()
             if self.lease.period_ms:
                 self.lease.extend()
@@ -150,45 +158,53 @@ class Regions(RaftComponent):
         """
         engine, stamp_ms = self._engine, int(now() * 1000)
         message = Survey(stamp_ms, engine.term, self.lease.period_ms if engine.is_leader else 0)
-        self.replies = {peer: r for peer, r in self.replies.items() if peer in self._roster.others}
-        for peer in self._roster.others:
+        self.replies = {
+            peer: r for peer, r in self.replies.items() if peer in self._member_tracker.others
+        }
+        for peer in self._member_tracker.others:
             self._send_queue.send(peer, message)
         return stamp_ms
 
-    def describe(self, survey: Survey, *, grants: bool = False) -> SurveyReply:
+    def survey_reply(self, survey: Survey, *, grants: bool = False) -> SurveyReply:
         """Return this node's own reply to a survey."""
         engine, journal, lease = self._engine, self._journal, self.lease
         return SurveyReply(
-            survey, grants, engine.term, self._roster.current.generation, journal.last_term,
+            survey, grants, engine.term, self._member_tracker.current.generation, journal.last_term,
             journal.last_index, engine.commit_index, int(lease.silent_s() * 1000),
-            lease.wait_s() > 0, self.obstacle, self.layout.successor,
+            lease.wait_s() > 0, self.leadership_blocker, self.layout.successor,
         )  # fmt: skip
 
     def _on_survey(self, peer: str, message: Survey) -> None:
         grants = self.lease.grant(peer, message.own_term, message.lease_ms)
-        self._send_queue.send_when_durable(peer, self.describe(message, grants=grants))
+        self._send_queue.send_when_durable(peer, self.survey_reply(message, grants=grants))
 
     def _on_reply(self, peer: str, message: SurveyReply) -> None:
-        if peer not in self._roster.others:
+        if peer not in self._member_tracker.others:
             return
         self.replies[peer] = message
         survey, engine = message.survey, self._engine
         is_current = (survey.own_term, survey.lease_ms) == (engine.term, self.lease.period_ms)
         if message.grants and engine.is_leader and is_current:
-            self.lease.granted(peer, min(survey.stamp_ms / 1000, now() - self.lag.seconds(peer)))
+            self.lease.record_grant(
+                peer, min(survey.stamp_ms / 1000, now() - self.lag.seconds(peer))
+            )
 
-    def obstacle_of(self, peer: str) -> str:
+    def blocker_of(self, peer: str) -> str:
         """Return the problem that a member has reported and that keeps it from becoming a voter, or
         "". A problem that the leader shares does not count.
         """
         reply = self.replies.get(peer)
-        return reply.obstacle if reply is not None and reply.obstacle != self.obstacle else ""
+        return (
+            reply.obstacle
+            if reply is not None and reply.obstacle != self.leadership_blocker
+            else ""
+        )
 
-    def found(self, message: FoundNow) -> None:
+    def start_failover_election(self, message: FoundNow) -> None:
         layout, region = self.layout, message.region
         if region in layout.names:
             rank = 0 if layout.successor in ("", region) else layout.names.index(region) + 1
-            self.founder.begin(message, layout.members_in(region), rank)
+            self.failover_election.begin(message, layout.members_in(region), rank)
 
     # On request ----------------------------------------------------------------------------
 
@@ -218,25 +234,25 @@ class Regions(RaftComponent):
             )
         unrecorded = [
             peer
-            for peer in self._roster.others
+            for peer in self._member_tracker.others
             if peer not in targets and self.placement.region_of(peer) == region
         ]
-        troubles = [f"{peer} has not caught up yet" for peer in unrecorded]
-        troubles += [why for peer in targets if (why := self._trouble_of(peer))]
-        if troubles:
+        problems = [f"{peer} has not caught up yet" for peer in unrecorded]
+        problems += [reason for peer in targets if (reason := self._unready_reason(peer))]
+        if problems:
             raise MembershipError(
                 "unsafe",
-                f"the switchover was not started: {'; '.join(troubles)}. Repair or remove such "
+                f"the switchover was not started: {'; '.join(problems)}. Repair or remove such "
                 "members, and try again",
             )
         self._change(replace(layout, moving_to=region), callback)
 
-    def _trouble_of(self, peer: str) -> str:
+    def _unready_reason(self, peer: str) -> str:
         """Return why a member is not ready to get a vote, or ""."""
-        if peer in self._roster.current.voters:
+        if peer in self._member_tracker.current.voters:
             return ""
-        if why := self._membership.absence_of(peer):
-            return f"{peer} {why}"
+        if reason := self._membership.unavailable_reason(peer):
+            return f"{peer} {reason}"
         if (lag_s := self.lag.seconds(peer)) > SWITCHOVER_LAG_MAX_S:
             return f"{peer} is {lag_s:.0f} s behind"
         if peer not in self.replies:
@@ -245,7 +261,7 @@ class Regions(RaftComponent):
                 f"the member {peer} has not yet reported whether it is ready to vote; try again",
                 is_brief=True,
             )
-        return f"{peer} {why}" if (why := self.obstacle_of(peer)) else ""
+        return f"{peer} {reason}" if (reason := self.blocker_of(peer)) else ""
 
     def set_lease(self, lease_ms: int, callback: ProposalCallback) -> None:
         """Set the lease period, or lift the lease with 0. Raises MembershipError."""
@@ -261,34 +277,34 @@ class Regions(RaftComponent):
             )
         for region in layout.names if lease_ms else ():
             members = layout.members_in(region)
-            away = [each for each in members if not self.placement.is_healthy(each)]
-            if 2 * len(away) >= len(members):
+            unhealthy = [each for each in members if not self.placement.is_healthy(each)]
+            if 2 * len(unhealthy) >= len(members):
                 raise MembershipError(
                     "unsafe",
                     "the standby lease was not set: it would expire at once and stop the "
-                    f"primary, because {', '.join(away)} in {region} cannot be reached or lag "
+                    f"primary, because {', '.join(unhealthy)} in {region} cannot be reached or lag "
                     "behind",
                 )
         self._change(replace(layout, lease_ms=lease_ms), callback)
 
-    def unaware_of(self, index: int) -> list[str]:
+    def members_lacking(self, index: int) -> list[str]:
         """Return the members that keep the entry at `index` from being on a majority of the disks
         in every region.
         """
-        found = []
+        blocking_members = []
         for region in self.layout.names:
             members = self.layout.members_in(region)
             lacking = [each for each in members if self._durable_index(each) < index]
             if 2 * len(lacking) >= len(members):
-                found += lacking
-        return found
+                blocking_members += lacking
+        return blocking_members
 
     def _durable_index(self, member: str) -> int:
         is_own = member == self._config.node_id
-        return self._journal.durable_index if is_own else self._replicator.acked(member)
+        return self._journal.durable_index if is_own else self._replicator.match_index(member)
 
     def _change(self, layout: Layout, callback: ProposalCallback) -> None:
-        self._membership.change(with_layout(self._roster.current, layout), callback)
+        self._membership.change(with_layout(self._member_tracker.current, layout), callback)
 
 
 class Lag(RaftComponent):
@@ -298,8 +314,8 @@ class Lag(RaftComponent):
     entries were committed, so it counts their age from its election.
     """
 
-    def __init__(self, shared: Shared, replicator: Replicator) -> None:
-        super().__init__(shared)
+    def __init__(self, dependencies: RaftDependencies, replicator: Replicator) -> None:
+        super().__init__(dependencies)
         self._replicator = replicator
         self._term = 0
         self._samples: list[tuple[int, float]] = []  # (commit index, time), ascending
@@ -312,7 +328,10 @@ class Lag(RaftComponent):
             samples.clear()
         if not samples or samples[-1][0] < engine.commit_index:
             samples.append((engine.commit_index, now()))
-        slowest = min(map(self._replicator.acked, self._roster.others), default=engine.commit_index)
+        slowest = min(
+            map(self._replicator.match_index, self._member_tracker.others),
+            default=engine.commit_index,
+        )
         del samples[: self._first_after(slowest)]
         if len(samples) > LAG_SAMPLES_MAX:
             # Merge pairs, each with the earlier time, so that the lag is never understated.
@@ -320,7 +339,7 @@ class Lag(RaftComponent):
             samples[:] = [(later[0], earlier[1]) for earlier, later in pairs]
 
     def seconds(self, peer: str) -> float:
-        position = self._first_after(self._replicator.acked(peer))
+        position = self._first_after(self._replicator.match_index(peer))
         if self._term != self._engine.term or position == len(self._samples):
             return 0.0
         return now() - self._samples[position][1]

@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
-from cluster.consensus.members.change_safety_rules import RECENT_CONTACT_S, Membership
-from cluster.consensus.members.member_list import MemberList, demoting, with_layout, with_voter
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
+from cluster.consensus.members.change_safety_rules import RECENT_CONTACT_S, MembershipChanger
+from cluster.consensus.members.member_list import MemberList, with_layout, with_learner, with_voter
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
 from cluster.consensus.public_types import MembershipError
 from cluster.consensus.pysyncobj_patches import now
@@ -24,7 +24,7 @@ from cluster.consensus.replication.replicator import Replicator
 logger = logging.getLogger("quorate.consensus.placement")
 
 REGION, PREFERRED = "region", "preferred"  # keys of a node's handshake metadata
-TRANSFER_AGAIN_S = 1.0
+TRANSFER_INTERVAL_S = 1.0
 # A member of the preferred region must be healthy for this long before it gets the leadership.
 # Otherwise a node that is restarting, or has just handed over to shut down, would get it back.
 STEADY_S = 10.0
@@ -45,7 +45,7 @@ def with_successor(layout: Layout, voters: tuple[str, ...]) -> Layout:
     return replace(layout, successor=min(eligible, key=voting.__contains__, default=""))
 
 
-class RegionLayout(RaftComponent):
+class RegionPlacement(RaftComponent):
     """Makes the leader's automatic changes for regions: records each member's region, carries out a
     switchover, and moves leadership to the preferred region.
 
@@ -53,19 +53,21 @@ class RegionLayout(RaftComponent):
     returns the nodes that the state machine wants as guests (see `Layout`).
     """
 
-    def __init__(self, shared: Shared, membership: Membership, replicator: Replicator) -> None:
-        super().__init__(shared)
+    def __init__(
+        self, dependencies: RaftDependencies, membership: MembershipChanger, replicator: Replicator
+    ) -> None:
+        super().__init__(dependencies)
         self._membership = membership
         self._replicator = replicator
         self.meta_of: Callable[[str], Mapping[str, str]] = lambda peer: {}
         self.named_guests: Callable[[], tuple[str, ...]] = tuple
-        self._transferred_at = -TRANSFER_AGAIN_S
+        self._transferred_at = -TRANSFER_INTERVAL_S
         self._steady_since: dict[tuple[str, int, int], float] = {}  # by peer, connection and term
 
     def region_of(self, node_id: str) -> str:
         """Return the region that a member has announced, or else the recorded one. A guest has no
         region."""
-        layout = self._roster.current.layout or NO_LAYOUT
+        layout = self._member_tracker.current.layout or NO_LAYOUT
         if node_id in layout.guests:
             return ""
         meta = self._config.meta if node_id == self._config.node_id else self.meta_of(node_id)
@@ -74,28 +76,28 @@ class RegionLayout(RaftComponent):
         return layout.region_of(node_id)
 
     def _guests(self) -> tuple[str, ...]:
-        voters = self._roster.current.voters
+        voters = self._member_tracker.current.voters
         return tuple(each for each in self.named_guests() if each not in voters)
 
     @property
     def has_recorded_guests(self) -> bool:
-        layout = self._roster.current.layout or NO_LAYOUT
+        layout = self._member_tracker.current.layout or NO_LAYOUT
         return not layout.regions or layout.guests == self._guests()
 
     def step(self) -> None:
         """Make the next change, if one is due and may start."""
-        after = self._recording() or self._next_configuration()
-        if after is None:
+        new_members = self._with_recorded_regions() or self._next_configuration()
+        if new_members is None:
             return
         try:
-            self._membership.change(after, lambda outcome, result: None)
+            self._membership.change(new_members, lambda outcome, result: None)
         except MembershipError as error:
             logger.debug("a membership change that the regions need is deferred: %s", error)
 
-    def _recording(self) -> MemberList | None:
+    def _with_recorded_regions(self) -> MemberList | None:
         """Record the region of each member that has caught up. From then on the member counts
         towards its region's majority, for the lease and for a failover."""
-        current = self._roster.current
+        current = self._member_tracker.current
         layout = current.layout or NO_LAYOUT
         regions, guests = [], self._guests()
         for member in current.members:
@@ -106,27 +108,31 @@ class RegionLayout(RaftComponent):
                 region = layout.region_of(member.id)
             if region and member.id not in guests:
                 regions.append((member.id, region))
-        after = replace(layout, regions=tuple(regions), guests=guests if regions else ())
-        after = with_successor(after, current.voters)
-        return None if after == layout else with_layout(current, after)
+        new_layout = replace(layout, regions=tuple(regions), guests=guests if regions else ())
+        new_layout = with_successor(new_layout, current.voters)
+        return None if new_layout == layout else with_layout(current, new_layout)
 
     def _next_configuration(self) -> MemberList | None:
         """Return the next configuration of a switchover, or None if there is nothing to do now."""
-        current = self._roster.current
+        current = self._member_tracker.current
         layout = current.layout or NO_LAYOUT
         if not layout.moving_to:
             return None
         targets = layout.members_in(layout.moving_to)
-        if waiting := [each for each in targets if each not in current.voters]:
-            ready = next(filter(self.is_healthy, waiting), None)
+        if to_promote := [each for each in targets if each not in current.voters]:
+            ready = next(filter(self.is_healthy, to_promote), None)
             return None if ready is None else with_voter(current, ready)
-        others = [m.id for m in current.members if m.id not in targets and m.standing != "learner"]
-        if not targets or not others:
+        to_demote = [
+            m.id for m in current.members if m.id not in targets and m.standing != "learner"
+        ]
+        if not targets or not to_demote:
             finished = with_successor(replace(layout, moving_to=""), current.voters)
             return with_layout(current, finished)
         if self._config.node_id not in targets:
             return None  # See `successor`.
-        return demoting(current, min(others, key=self.is_healthy))  # Unreachable voters go first.
+        return with_learner(
+            current, min(to_demote, key=self.is_healthy)
+        )  # Unreachable voters go first.
 
     def is_healthy(self, node_id: str) -> bool:
         return node_id == self._config.node_id or self._membership.has_caught_up(node_id)
@@ -134,33 +140,35 @@ class RegionLayout(RaftComponent):
     def successor(self) -> str | None:
         """Return the member to which this leader should hand over, for a switchover or because it
         is in the preferred region."""
-        layout = self._roster.current.layout or NO_LAYOUT
+        layout = self._member_tracker.current.layout or NO_LAYOUT
         if layout.moving_to:
             targets = layout.members_in(layout.moving_to)
-            is_due = set(targets) <= set(self._roster.voters)
+            is_due = set(targets) <= set(self._member_tracker.voters)
             candidates = [peer for peer in targets if is_due and self.is_healthy(peer)]
         else:
-            candidates = self._steady_preferred()
-        at = now()
-        lately = at - min(RECENT_CONTACT_S, self._config.election_min_ms / 1000)
-        candidates = [peer for peer in candidates if self._engine.last_response_at(peer) > lately]
-        if not candidates or at - self._transferred_at < TRANSFER_AGAIN_S:
+            candidates = self._steady_preferred_voters()
+        now_s = now()
+        contact_cutoff = now_s - min(RECENT_CONTACT_S, self._config.election_min_ms / 1000)
+        candidates = [
+            peer for peer in candidates if self._engine.last_response_at(peer) > contact_cutoff
+        ]
+        if not candidates or now_s - self._transferred_at < TRANSFER_INTERVAL_S:
             return None
-        self._transferred_at = at
+        self._transferred_at = now_s
         self._steady_since.clear()
-        return max(candidates, key=lambda peer: (self._replicator.acked(peer), peer))
+        return max(candidates, key=lambda peer: (self._replicator.match_index(peer), peer))
 
-    def _steady_preferred(self) -> list[str]:
+    def _steady_preferred_voters(self) -> list[str]:
         """Return the voters in the preferred region that have stayed healthy. Each node says
         whether its own region is preferred. A leader that does so never hands over, so nodes with
         conflicting settings cannot pass the leadership back and forth."""
         if PREFERRED in self._config.meta:
             return []
-        at, known = now(), self._steady_since
+        now_s, previous = now(), self._steady_since
         keys = [
             (peer, self._network.epoch(peer), self._engine.term)
-            for peer in self._roster.voters
+            for peer in self._member_tracker.voters
             if PREFERRED in self.meta_of(peer) and self.is_healthy(peer)
         ]
-        self._steady_since = {key: known.get(key, at) for key in keys}
-        return [key[0] for key, since in self._steady_since.items() if at - since >= STEADY_S]
+        self._steady_since = {key: previous.get(key, now_s) for key in keys}
+        return [key[0] for key, since in self._steady_since.items() if now_s - since >= STEADY_S]

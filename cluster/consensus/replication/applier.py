@@ -50,7 +50,7 @@ class Applier:
         self._in_progress: tuple[int, Steps] | None = None  # the entry that is being applied
 
     @property
-    def is_midway(self) -> bool:
+    def is_mid_entry(self) -> bool:
         """True while an entry is partly applied."""
         return self._in_progress is not None
 
@@ -87,7 +87,7 @@ class Applier:
             except StopIteration as done:
                 self._in_progress = None
                 engine.applied_index = index
-                self._proposals.applied(index, term, done.value)
+                self._proposals.on_applied(index, term, done.value)
             if (is_resumed or now() > deadline) and self._in_slices:
                 return
 

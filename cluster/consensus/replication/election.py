@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import math
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
-from cluster.consensus.log.full_disk_handling import Space
-from cluster.consensus.members.incarnation import is_named
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
+from cluster.consensus.log.full_disk_handling import DiskSpace
+from cluster.consensus.members.incarnation import is_incarnation_id
 from cluster.consensus.members.regions_and_generations import generation_of
 from cluster.consensus.network.message_format import (
     HigherTerm,
@@ -24,7 +24,7 @@ from cluster.consensus.network.message_format import (
 )
 from cluster.consensus.public_types import Role
 from cluster.consensus.pysyncobj_patches import now, uniform
-from cluster.consensus.safety_guards import log_is_current
+from cluster.consensus.safety_guards import log_is_up_to_date
 
 STALL_RESETS_MAX = 3
 
@@ -32,20 +32,20 @@ STALL_RESETS_MAX = 3
 class Election(RaftComponent):
     """Decides when this node campaigns and which candidates it considers."""
 
-    def __init__(self, shared: Shared, space: Space) -> None:
-        super().__init__(shared)
+    def __init__(self, dependencies: RaftDependencies, space: DiskSpace) -> None:
+        super().__init__(dependencies)
         self._space = space
         self.last_contact_at = -math.inf
         self._contact_before_loss = -math.inf
         self._stall_resets = 0
-        self._round = 0
-        self._granted: set[str] = set()
-        self._won = False
-        self._asked_to_lead = False  # a transfer: campaign without pre-vote
+        self._pre_vote_round = 0
+        self._pre_votes: set[str] = set()
+        self._won_pre_vote = False
+        self._transfer_requested = False  # a transfer: campaign without pre-vote
         self._is_transfer = False  # The current campaign's vote requests carry the transfer flag.
-        self._asked_in = 0  # the term in which the running round of pre-votes began
-        self.promised: tuple[str, int] = ("", 0)
-        self._promised_at = -math.inf
+        self._pre_vote_term = 0  # the term in which the running round of pre-votes began
+        self.granted_pre_vote: tuple[str, int] = ("", 0)
+        self._pre_vote_granted_at = -math.inf
         self._votes: set[tuple[int, str]] = set()
 
     # What the driver tells -----------------------------------------------------------------
@@ -54,15 +54,15 @@ class Election(RaftComponent):
         """Record a valid append from the current leader, and abandon any pre-vote."""
         self.last_contact_at = now()
         self._stall_resets = 0
-        self._won = False
-        self._granted.clear()
+        self._won_pre_vote = False
+        self._pre_votes.clear()
 
     @property
     def last_contact(self) -> float:
         """When this node last heard a leader, even if that leader's connection has closed since."""
         return max(self.last_contact_at, self._contact_before_loss)
 
-    def slept(self) -> None:
+    def on_stall(self) -> None:
         """Restart the election timeout after this node stalled, as the leader is probably fine."""
         if self._engine.is_leader or self._engine.deadline <= 0:
             return
@@ -71,8 +71,8 @@ class Election(RaftComponent):
             self._stall_resets += 1
             self._engine.rearm()
             # Pre-votes from before the stall are stale. Using them could depose a healthy leader.
-            self._granted.clear()
-            self._won = False
+            self._pre_votes.clear()
+            self._won_pre_vote = False
 
     def peer_lost(self, peer: str) -> None:
         """Start an election early if the leader's connection closed, as its process has probably
@@ -82,8 +82,8 @@ class Election(RaftComponent):
             return
         engine.forget_leader()
         self._contact_before_loss, self.last_contact_at = self.last_contact, -math.inf
-        hint = now() + uniform(0, self._config.disconnect_hint_ms / 1000)
-        engine.deadline = min(engine.deadline, hint)
+        early_deadline = now() + uniform(0, self._config.disconnect_hint_ms / 1000)
+        engine.deadline = min(engine.deadline, early_deadline)
 
     def before_tick(self) -> None:
         """When the election deadline has passed, decide whether to wait, pre-vote or campaign."""
@@ -91,16 +91,16 @@ class Election(RaftComponent):
         if engine.deadline >= now():
             return
         # A vote that only the configuration of an earlier generation gives to this node is void.
-        is_voter = self._roster.is_voter and (
-            generation_of(engine.term) <= self._roster.current.generation
+        is_voter = self._member_tracker.is_voter and (
+            generation_of(engine.term) <= self._member_tracker.current.generation
         )
         if not is_voter or not self._space.may_campaign():
-            self._asked_to_lead = self._won = False
+            self._transfer_requested = self._won_pre_vote = False
             engine.rearm()  # Non-voters and nodes with a full disk do not campaign.
             return
-        self._is_transfer = self._asked_to_lead
-        if self._asked_to_lead or self._won or self._roster.is_only_voter:
-            self._asked_to_lead = self._won = False
+        self._is_transfer = self._transfer_requested
+        if self._transfer_requested or self._won_pre_vote or self._member_tracker.is_only_voter:
+            self._transfer_requested = self._won_pre_vote = False
             self._counters.elections_started += 1
             return
         leader = engine.leader()
@@ -128,70 +128,84 @@ class Election(RaftComponent):
         if not engine.is_leader:
             return now() - self.last_contact_at < window
         in_contact = sum(
-            now() - engine.last_response_at(peer) < window for peer in self._roster.voters
+            now() - engine.last_response_at(peer) < window for peer in self._member_tracker.voters
         )
-        return in_contact + 1 >= self._roster.quorum
+        return in_contact + 1 >= self._member_tracker.quorum
 
     # Pre-vote ----------------------------------------------------------------------------
 
     def _start_pre_vote(self) -> None:
-        self._round += 1
-        self._asked_in = self._engine.term
-        self._granted = {self._config.node_id}
+        self._pre_vote_round += 1
+        self._pre_vote_term = self._engine.term
+        self._pre_votes = {self._config.node_id}
         self._counters.prevotes_started += 1
-        journal, incarnation = self._journal, self._roster.log_incarnation
-        question = PreVote(
-            self._engine.term + 1, journal.last_index, journal.last_term, self._round, incarnation
+        journal, incarnation = self._journal, self._member_tracker.log_incarnation
+        pre_vote = PreVote(
+            self._engine.term + 1,
+            journal.last_index,
+            journal.last_term,
+            self._pre_vote_round,
+            incarnation,
         )
-        for peer in self._roster.voters:
-            self._send_queue.send(peer, question)
+        for peer in self._member_tracker.voters:
+            self._send_queue.send(peer, pre_vote)
 
     def on_pre_vote(self, peer: str, message: PreVote) -> None:
         """Answer a pre-vote request, without changing this node's term or vote."""
         term = self._engine.term
-        rival = self._granted and self._engine.leader() is None and peer < self._config.node_id
+        loses_tiebreak = (
+            self._pre_votes and self._engine.leader() is None and peer < self._config.node_id
+        )
         granted = (
             message.term > term
             and not self.is_sticky()
-            and not self._roster.is_foreign(message.incarnation)
-            and log_is_current(*self._end_of(peer, message), *self._own_end)
+            and not self._member_tracker.is_other_incarnation(message.incarnation)
+            and log_is_up_to_date(*self._candidate_log_end(peer, message), *self._own_log_end)
         )
         if granted:
-            self.promised = (peer, message.term)
-            self._promised_at = now()
-            self._delay_campaign(abandon=bool(rival))
+            self.granted_pre_vote = (peer, message.term)
+            self._pre_vote_granted_at = now()
+            self._delay_campaign(abandon=bool(loses_tiebreak))
         self._send_queue.send_when_durable(peer, PreVoteReply(term, message.round, granted))
 
     @property
-    def _own_end(self) -> tuple[int, int]:
+    def _own_log_end(self) -> tuple[int, int]:
         return self._journal.last_term, self._journal.last_index
 
-    def _end_of(self, peer: str, message: PreVote | RequestVote) -> tuple[int, int]:
+    def _candidate_log_end(self, peer: str, message: PreVote | RequestVote) -> tuple[int, int]:
         """Return the (term, index) of a candidate's last entry, for the up-to-date check.
 
         A blank log loses to a log with a committed incarnation id, whatever its terms. Otherwise
         neither node could be elected.
         """
         end, incarnation = (message.last_term, message.last_index), message.incarnation
-        has_past = (
+        has_committed_incarnation = (
             incarnation
-            and is_named(incarnation)
+            and is_incarnation_id(incarnation)
             and incarnation == self._network.incarnation_of(peer)
         )
-        if has_past and incarnation != self._roster.log_incarnation and self._journal.is_blank:
-            return max(end, self._own_end)
+        if (
+            has_committed_incarnation
+            and incarnation != self._member_tracker.log_incarnation
+            and self._journal.is_blank
+        ):
+            return max(end, self._own_log_end)
         return end
 
     def _delay_campaign(self, *, abandon: bool) -> None:
         """Delay this node's own campaign after granting a pre-vote, to avoid a split vote."""
         if abandon:
-            self._granted.clear()
-            self._won = False
+            self._pre_votes.clear()
+            self._won_pre_vote = False
         engine = self._engine
-        if not self._won and engine.deadline > 0 and not self._roster.is_only_voter:
-            engine.deadline = max(engine.deadline, now() + self._grace())
+        if (
+            not self._won_pre_vote
+            and engine.deadline > 0
+            and not self._member_tracker.is_only_voter
+        ):
+            engine.deadline = max(engine.deadline, now() + self._campaign_delay_s())
 
-    def _grace(self) -> float:
+    def _campaign_delay_s(self) -> float:
         return uniform(0.25, 0.5) * self._config.election_min_ms / 1000
 
     def on_pre_vote_reply(self, peer: str, message: PreVoteReply) -> None:
@@ -200,21 +214,21 @@ class Election(RaftComponent):
             if self._guards.on("c3_adopt_term"):
                 engine.adopt_term(message.term)
             return
-        if engine.is_leader or message.round != self._round or not message.granted:
+        if engine.is_leader or message.round != self._pre_vote_round or not message.granted:
             return
-        if not self._granted or self._asked_in != engine.term:
+        if not self._pre_votes or self._pre_vote_term != engine.term:
             return  # a leader was heard since, the round is already won, or the question is stale
-        self._granted.add(peer)
-        if self._roster.is_majority(self._granted):
-            self._granted.clear()  # late answers must not start a second campaign
-            self._won = True
+        self._pre_votes.add(peer)
+        if self._member_tracker.is_majority(self._pre_votes):
+            self._pre_votes.clear()  # late answers must not start a second campaign
+            self._won_pre_vote = True
             engine.deadline = 0.0
 
     # Votes ---------------------------------------------------------------------------------
 
     def request(self, term: int, last_index: int, last_term: int) -> RequestVote:
         """Build the vote request for the engine's campaign."""
-        incarnation = self._roster.log_incarnation
+        incarnation = self._member_tracker.log_incarnation
         return RequestVote(term, last_index, last_term, self._is_transfer, incarnation)
 
     def on_request_vote(self, peer: str, message: RequestVote) -> None:
@@ -223,23 +237,23 @@ class Election(RaftComponent):
             if self._guards.on("c3_higher_term"):
                 self._send_queue.send_when_durable(peer, HigherTerm(engine.term))
             return
-        if self._roster.is_foreign(message.incarnation):
+        if self._member_tracker.is_other_incarnation(message.incarnation):
             self._counters.dropped["vote_of_other_life"] += 1
             return
         if message.term == engine.term and engine.role() is Role.CANDIDATE:
             # The votes are split already; do not wait a whole timeout to try again.
-            engine.deadline = min(engine.deadline, now() + self._grace())
+            engine.deadline = min(engine.deadline, now() + self._campaign_delay_s())
         # A candidate that got the pre-vote also gets the vote, even if the old leader has
         # reappeared. The old term is over anyway, and refusing would leave the cluster without a
         # leader. This applies only to a campaign that follows promptly, not to a delayed request.
-        fresh = now() - self._promised_at < self._config.election_max_ms / 1000
-        promised = fresh and self.promised == (peer, message.term)
-        sticky = self._guards.on("c2_stickiness") and self.is_sticky() and not promised
-        wanted = message.transfer and peer in self._roster.voters
-        if message.term > engine.term and sticky and not wanted:
+        is_recent = now() - self._pre_vote_granted_at < self._config.election_max_ms / 1000
+        has_pre_vote = is_recent and self.granted_pre_vote == (peer, message.term)
+        sticky = self._guards.on("c2_stickiness") and self.is_sticky() and not has_pre_vote
+        is_transfer = message.transfer and peer in self._member_tracker.voters
+        if message.term > engine.term and sticky and not is_transfer:
             self._counters.dropped["sticky_vote"] += 1
             return
-        last_term, last_index = self._end_of(peer, message)
+        last_term, last_index = self._candidate_log_end(peer, message)
         engine.deliver(
             peer,
             {
@@ -253,14 +267,14 @@ class Election(RaftComponent):
     def on_vote_reply(self, peer: str, message: VoteReply) -> None:
         """Pass on one vote per voter and term, because the engine only counts messages (A6)."""
         vote = (message.term, peer)
-        if self._guards.on("a6_members_only") and peer not in self._roster.voters:
+        if self._guards.on("a6_members_only") and peer not in self._member_tracker.voters:
             self._counters.dropped["foreign_vote"] += 1
             return
         if self._guards.on("a6_vote_once"):
             if vote in self._votes:
                 self._counters.dropped["second_vote"] += 1
                 return
-            self._votes = {known for known in self._votes if known[0] == message.term} | {vote}
+            self._votes = {seen for seen in self._votes if seen[0] == message.term} | {vote}
         self._engine.deliver(peer, {"type": "response_vote", "term": message.term})
 
     def on_higher_term(self, message: HigherTerm) -> None:
@@ -273,5 +287,5 @@ class Election(RaftComponent):
         if message.term != engine.term or engine.leader() != peer or engine.is_leader:
             self._counters.dropped["stale_transfer"] += 1
             return
-        self._asked_to_lead = True
+        self._transfer_requested = True
         engine.deliver(peer, {"type": "timeout_now", "term": message.term})

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 import msgspec
 
 from cluster.consensus.counters import Counters
-from cluster.consensus.log.full_disk_handling import Space
+from cluster.consensus.log.full_disk_handling import DiskSpace
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Entry
-from cluster.consensus.members.current_configuration import Roster
-from cluster.consensus.members.incarnation import is_named
+from cluster.consensus.members.current_configuration import MemberTracker
+from cluster.consensus.members.incarnation import is_incarnation_id
 from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
@@ -28,7 +28,7 @@ from cluster.consensus.network.message_format import (
 )
 from cluster.consensus.public_types import LogDivergedError
 from cluster.consensus.pysyncobj_adapter import Engine
-from cluster.consensus.safety_guards import AppendPlan, Guards, entries_are_sound, plan_append
+from cluster.consensus.safety_guards import AppendPlan, Guards, entries_are_valid, plan_append
 
 from .election import Election
 from .replies_awaiting_fsync import SendQueue
@@ -37,7 +37,7 @@ logger = logging.getLogger("quorate.consensus.acceptor")
 
 
 @dataclass
-class Acceptor:
+class AppendHandler:
     """Handles the leader's appends on a follower."""
 
     engine: Engine
@@ -46,41 +46,46 @@ class Acceptor:
     election: Election
     guards: Guards
     counters: Counters
-    space: Space
-    roster: Roster
+    space: DiskSpace
+    member_tracker: MemberTracker
     leader_commit: int = 0  # The highest commit index that this term's leader reported.
     leader_commit_term: int = 0
-    agreed: int = 0  # The log matches this term's leader up to this index.
-    compared: int = 0  # The log was compared entry by entry with the leader's up to this index.
+    matched_index: int = 0  # The log matches this term's leader up to this index.
+    compared_index: int = (
+        0  # The log was compared entry by entry with the leader's up to this index.
+    )
 
     def __post_init__(self) -> None:
         self._keeps_matching = self.guards.on("a2_keep_matching")
-        self._whole_terms = self.guards.on("c7_whole_term")
+        self._backs_up_by_term = self.guards.on("c7_whole_term")
 
     def on_append(self, peer: str, message: Append, blob: Part) -> None:
-        if self.roster.is_foreign(message.incarnation):
+        if self.member_tracker.is_other_incarnation(message.incarnation):
             self.counters.dropped["append_of_other_life"] += 1
             return
         if not self._is_from_leader(peer, message.term):
             return
         entries = decode_entries(blob, message.count, message.prev_index + 1)
-        if not entries_are_sound(message, entries):
+        if not entries_are_valid(message, entries):
             self.counters.dropped["unsound_entries"] += 1
             return
         self._note_commit(message.term, message.commit_index)
-        if self.space.is_out:  # With a full disk, treat the append as a heartbeat.
+        if self.space.is_full:  # With a full disk, treat the append as a heartbeat.
             message, entries = msgspec.structs.replace(message, count=0), []
         plan = self._plan(message, entries)
         if plan.fatal is not None:
             raise LogDivergedError(plan.fatal)
-        self._pass_on(peer, message.term, plan, message.commit_index)
+        self._deliver_to_engine(peer, message.term, plan, message.commit_index)
         if plan.reset_to is None:
-            self.agreed = max(self.agreed, plan.matched)
-        if self.roster.is_incarnation_uncommitted and self.roster.index <= self.engine.commit_index:
-            self.roster.mark_incarnation_committed()
+            self.matched_index = max(self.matched_index, plan.matched)
+        if (
+            self.member_tracker.is_incarnation_uncommitted
+            and self.member_tracker.index <= self.engine.commit_index
+        ):
+            self.member_tracker.mark_incarnation_committed()
         if message.seq == 0:
             return  # A commit announcement needs no reply.
-        if self.space.is_out:
+        if self.space.is_full:
             self.space.report_full(peer)
         if plan.reset_to is not None:
             reply = AppendReply(message.term, message.seq, plan.reset_to, True, False)
@@ -96,11 +101,11 @@ class Acceptor:
         if not self._is_from_leader(peer, message.term):
             return False
         self._note_commit(message.term, message.index)
-        end = AppendPlan(self.journal.last_index, self.journal.last_term, [])
+        empty_plan = AppendPlan(self.journal.last_index, self.journal.last_term, [])
         commit = self.engine.commit_index
         if not self.guards.on("a1_chunk_commit"):
             commit = message.index  # what the library does: commit without a match
-        self._pass_on(peer, message.term, end, commit, bounded=False)
+        self._deliver_to_engine(peer, message.term, empty_plan, commit, bounded=False)
         return True
 
     def _note_commit(self, term: int, index: int) -> None:
@@ -108,10 +113,10 @@ class Acceptor:
         persist."""
         if term > self.leader_commit_term:
             self.leader_commit_term, self.leader_commit = term, 0
-            self.agreed = self.compared = 0
+            self.matched_index = self.compared_index = 0
             if self.journal.last_term == term:
                 # Only this term's leader can have sent that entry.
-                self.agreed = self.journal.last_index
+                self.matched_index = self.journal.last_index
         self.leader_commit = max(self.leader_commit, index)
 
     def _is_from_leader(self, peer: str, term: int) -> bool:
@@ -121,22 +126,23 @@ class Acceptor:
             if self.guards.on("c3_higher_term"):
                 self.send_queue.send_when_durable(peer, HigherTerm(engine.term))
             return False
-        known = engine.leader()
-        if term == engine.term and (engine.is_leader or known not in (None, peer)):
+        leader = engine.leader()
+        if term == engine.term and (engine.is_leader or leader not in (None, peer)):
             self.counters.errors["two_leaders"] += 1
             logger.critical(
                 "two Raft leaders in one term: %s claims term %d, which %s leads; its message is "
                 "ignored",
                 peer,
                 term,
-                known,
+                leader,
             )
             return False
         return True
 
     def _plan(self, message: Append, entries: list[Entry]) -> AppendPlan:
         is_same_incarnation = (
-            is_named(message.incarnation) and message.incarnation == self.roster.log_incarnation
+            is_incarnation_id(message.incarnation)
+            and message.incarnation == self.member_tracker.log_incarnation
         )
         if message.incarnation is not None and not is_same_incarnation and self.journal.is_blank:
             return self._plan_from_beginning(message, entries)
@@ -151,14 +157,16 @@ class Acceptor:
         uncommitted id.
         """
         journal, engine = self.journal, self.engine
-        begin, end = journal.first_index, (journal.last_index, journal.last_term)
-        compared = max(begin, self.compared)
-        has_no_other_name = self.agreed >= begin and not is_named(self.roster.log_incarnation)
-        if message.prev_index > compared and not has_no_other_name:
+        first_index, end = journal.first_index, (journal.last_index, journal.last_term)
+        compared = max(first_index, self.compared_index)
+        is_matched_without_id = self.matched_index >= first_index and not is_incarnation_id(
+            self.member_tracker.log_incarnation
+        )
+        if message.prev_index > compared and not is_matched_without_id:
             return AppendPlan(*end, [], reset_to=compared + 1)
-        plan = plan_append(journal, begin, message, entries, agreed=self.agreed)
+        plan = plan_append(journal, first_index, message, entries, agreed=self.matched_index)
         if message.prev_index <= compared:
-            self.compared = max(compared, plan.matched)
+            self.compared_index = max(compared, plan.matched)
         if plan.prev_index < engine.commit_index:
             engine.commit_index = plan.prev_index
             engine.applied_index = min(engine.applied_index, plan.prev_index)
@@ -171,24 +179,24 @@ class Acceptor:
                 self.engine.commit_index,
                 message,
                 entries,
-                agreed=self.agreed,
-                whole_terms=self._whole_terms,
+                agreed=self.matched_index,
+                whole_terms=self._backs_up_by_term,
             )
-        own = self.journal.term_at(message.prev_index)
-        if own != message.prev_term:
+        local_term = self.journal.term_at(message.prev_index)
+        if local_term != message.prev_term:
             end = (self.journal.last_index, self.journal.last_term)
             return AppendPlan(*end, [], reset_to=min(message.prev_index, end[0] + 1))
         matched = message.prev_index + len(entries)
         return AppendPlan(message.prev_index, message.prev_term, entries, matched)
 
-    def _pass_on(
+    def _deliver_to_engine(
         self, peer: str, term: int, plan: AppendPlan, commit: int, *, bounded: bool = True
     ) -> None:
         """Pass the planned append to the engine, limiting the commit index to the matched
         entries."""
         if bounded:
-            known = plan.matched if plan.reset_to is None else 0
-            commit = min(commit, known)
+            matched = plan.matched if plan.reset_to is None else 0
+            commit = min(commit, matched)
         extends_log = plan.prev_index == self.journal.last_index  # The append needs no truncation.
         if not extends_log or not self.engine.append_directly(peer, term, commit, plan.entries):
             self.engine.deliver(
@@ -209,8 +217,8 @@ class Acceptor:
         durable."""
         journal = self.journal
         if journal.hard_state_generation <= journal.durable_generation:
-            claim = min(matched, journal.durable_index)
-            reply = AppendReply(message.term, message.seq, claim + 1, False, True)
+            acked_index = min(matched, journal.durable_index)
+            reply = AppendReply(message.term, message.seq, acked_index + 1, False, True)
             self.send_queue.send(peer, reply)
         else:
             reply = AppendReply(message.term, message.seq, matched + 1, False, True)

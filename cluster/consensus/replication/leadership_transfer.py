@@ -18,7 +18,7 @@ from cluster.consensus.raft_protocol import Core
 logger = logging.getLogger("quorate.consensus.transfer")
 
 POLL_S = 0.002
-GIVE_WAY_MS = 2000
+TRANSFER_TIMEOUT_MS = 2000
 NEAR_ENTRIES = 256  # Proposals are paused once the target is this close to the end of the log.
 
 
@@ -32,29 +32,29 @@ async def transfer_leadership(
     """
     if not core.engine.is_leader:
         raise TransferError("this node does not lead, so it cannot transfer leadership")
-    if core.handing_over:
+    if core.is_transferring:
         raise TransferError("leadership is being handed over: a transfer is already running")
-    target = choose(core, target)
-    core.handing_over = True
+    target = choose_target(core, target)
+    core.is_transferring = True
     try:
         async with asyncio.timeout(timeout_ms / 1000):
-            while not await _try(core, wake, target):
+            while not await _attempt_transfer(core, wake, target):
                 pass
     except TimeoutError as error:
         raise TransferError(
             f"{target} did not take over within {timeout_ms} ms of the leadership transfer"
         ) from error
     finally:
-        core.handing_over = False
+        core.is_transferring = False
     return core.engine.leader() or target
 
 
-async def transfer_or_step_down(core: Core, wake: Callable[[], None], successor: str) -> None:
-    """Try to transfer leadership to `successor`. If that fails and the disk is full, step down."""
+async def transfer_or_step_down(core: Core, wake: Callable[[], None], target: str) -> None:
+    """Try to transfer leadership to `target`. If that fails and the disk is full, step down."""
     try:
-        await transfer_leadership(core, wake, successor, GIVE_WAY_MS)
+        await transfer_leadership(core, wake, target, TRANSFER_TIMEOUT_MS)
     except TransferError as error:
-        if core.engine.is_leader and core.space.is_out and not core.halted:
+        if core.engine.is_leader and core.space.is_full and not core.halted:
             logger.error(
                 "this node is stepping down, as the disk is full and the leadership transfer "
                 "failed: %s",
@@ -64,17 +64,17 @@ async def transfer_or_step_down(core: Core, wake: Callable[[], None], successor:
             wake()
 
 
-async def _try(core: Core, wake: Callable[[], None], target: str) -> bool:
+async def _attempt_transfer(core: Core, wake: Callable[[], None], target: str) -> bool:
     """Make one attempt. Return False if the target did not catch up in time; raise TransferError if
     it ignored the request to campaign. Proposals resume in every case."""
-    waits = core.guards.on("c11_transfer_waits")
-    if waits:
+    waits_for_target = core.guards.on("c11_transfer_waits")
+    if waits_for_target:
         await _until(lambda: _lag_of(core, target) <= NEAR_ENTRIES)
-    core.intake_open, was_requested = not waits, False
+    core.intake_open, was_requested = not waits_for_target, False
     try:
         async with asyncio.timeout(core.config.election_max_ms / 1000):
-            if waits:
-                await _until(lambda: _lag_of(core, target) == 0 and _all_answered(core))
+            if waits_for_target:
+                await _until(lambda: _lag_of(core, target) == 0 and _is_log_applied(core))
             core.send_queue.send(target, TimeoutNow(core.engine.term))
             was_requested = True
             await _until(lambda: not core.engine.is_leader)
@@ -94,23 +94,23 @@ async def _try(core: Core, wake: Callable[[], None], target: str) -> bool:
     return True
 
 
-def choose(core: Core, target: str | None) -> str:
+def choose_target(core: Core, target: str | None) -> str:
     """Validate `target`, or choose the responsive voter with the longest log if it is None."""
-    connected = [peer for peer in core.roster.voters if core.network.epoch(peer)]
+    connected = [peer for peer in core.member_tracker.voters if core.network.epoch(peer)]
     if target is None:
         if not connected:
             raise TransferError(
                 "no other voting member is connected, so none can become the leader"
             )
-        lately = now() - core.config.election_min_ms / 1000
+        contact_cutoff = now() - core.config.election_min_ms / 1000
         return max(
             connected,
             key=lambda peer: (
-                core.engine.last_response_at(peer) > lately,
-                core.replicator.acked(peer),
+                core.engine.last_response_at(peer) > contact_cutoff,
+                core.replicator.match_index(peer),
             ),
         )
-    if target not in core.roster.voters:
+    if target not in core.member_tracker.voters:
         raise TransferError(f"{target} is not another voting member of this cluster")
     if target not in connected:
         raise TransferError(f"{target} is not connected, so it cannot become the leader")
@@ -121,10 +121,10 @@ def _lag_of(core: Core, target: str) -> int:
     """Return how many entries the target's disk lacks."""
     if not core.engine.is_leader:
         raise TransferError("leadership was lost during the leadership transfer")
-    return max(core.journal.last_index - core.replicator.acked(target), 0)
+    return max(core.journal.last_index - core.replicator.match_index(target), 0)
 
 
-def _all_answered(core: Core) -> bool:
+def _is_log_applied(core: Core) -> bool:
     """Return whether the whole log is applied, so that no proposal would end as unknown."""
     return core.engine.applied_index >= core.journal.last_index
 

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.network.message_format import (
     HigherTerm,
     ReadAnswer,
@@ -54,7 +54,7 @@ class Round:
     seq: int
     index: int
     reads: list[Read]
-    questions: list[Question]
+    follower_requests: list[Question]
     sent_at: float = 0.0
     confirmed_by: set[str] = field(default_factory=set)
 
@@ -71,7 +71,7 @@ class PendingReadIndex:
 
 
 @dataclass(slots=True)
-class Confirmed:
+class ConfirmedReads:
     """Reads that may be served once `index` is applied here."""
 
     index: int
@@ -79,47 +79,48 @@ class Confirmed:
 
 
 class Reads(RaftComponent):
-    """Serves linearizable reads, on the event loop only. Only `call_back` calls the callbacks."""
+    """Serves linearizable reads, on the event loop only. Only `run_callbacks` calls the
+    callbacks."""
 
-    def __init__(self, shared: Shared, replicator: Replicator) -> None:
-        super().__init__(shared)
+    def __init__(self, dependencies: RaftDependencies, replicator: Replicator) -> None:
+        super().__init__(dependencies)
         self._replicator = replicator
-        self._resend_s = shared.config.heartbeat_ms / 1000
+        self._resend_s = dependencies.config.heartbeat_ms / 1000
         self._seq = 0
         self._queued: list[Read] = []  # Not yet part of a round or request.
-        self._questions: dict[str, Question] = {}  # The newest request of each follower.
+        self._follower_requests: dict[str, Question] = {}  # The newest request of each follower.
         self._round: Round | None = None
-        self._asked: PendingReadIndex | None = None
-        self._ask_not_before = 0.0
-        self._confirmed: list[Confirmed] = []
+        self._pending_request: PendingReadIndex | None = None
+        self._request_not_before = 0.0
+        self._confirmed: list[ConfirmedReads] = []
         self._ended: deque[tuple[Read, int | ReadError]] = deque()
-        self._waiting = 0
+        self._pending_count = 0
         self._next_deadline = 0.0
         # Without the lease, a later generation may have acknowledged writes.
         self.lacks_lease: Callable[[], bool] = lambda: False
 
     def __len__(self) -> int:
-        return self._waiting
+        return self._pending_count
 
     @property
     def is_busy(self) -> bool:
         """True if any read, request or round is pending."""
-        return bool(self._waiting or self._questions or self._round)
+        return bool(self._pending_count or self._follower_requests or self._round)
 
     def submit(self, callback: ReadCallback, timeout_ms: int) -> None:
         """Start a read. `callback` later gets an applied index that covers every write acknowledged
         before this call, or a ReadError. It is called once, and never from inside this call."""
         read = Read(callback, now() + timeout_ms / 1000)
         self._counters.reads += 1
-        if self._waiting >= self._config.reads_max:
-            self._waiting += 1
+        if self._pending_count >= self._config.reads_max:
+            self._pending_count += 1
             self._end(read, ReadError(ReadFailure.OVERLOADED))
             return
-        self._waiting += 1
+        self._pending_count += 1
         if not self._guards.on("a10_read_index"):
             self._end(read, self._engine.applied_index)
             return
-        if self._waiting == 1:
+        if self._pending_count == 1:
             self._next_deadline = read.deadline
         self._next_deadline = min(self._next_deadline, read.deadline)
         self._queued.append(read)
@@ -129,11 +130,11 @@ class Reads(RaftComponent):
         if not self.is_busy:
             return
         if self._engine.is_leader:
-            self._lead()
+            self._step_as_leader()
         else:
-            self._follow()
+            self._step_as_follower()
         self._serve_applied()
-        if self._waiting and now() >= self._next_deadline:
+        if self._pending_count and now() >= self._next_deadline:
             self._expire()
 
     def end_all(self, reason: ReadFailure) -> None:
@@ -142,14 +143,14 @@ class Reads(RaftComponent):
             for read in reads:
                 self._end(read, ReadError(reason))
             reads.clear()
-        self._questions.clear()
+        self._follower_requests.clear()
 
-    def call_back(self) -> None:
+    def run_callbacks(self) -> None:
         """Call the callbacks of finished reads. Exceptions are logged and counted."""
         while self._ended:
-            read, answer = self._ended.popleft()
+            read, result = self._ended.popleft()
             try:
-                read.callback(answer)
+                read.callback(result)
             except Exception:  # A bug in a callback must not stop the node.
                 self._counters.errors["callback"] += 1
                 logger.exception(
@@ -159,43 +160,43 @@ class Reads(RaftComponent):
 
     # The leader's side ---------------------------------------------------------------------
 
-    def _lead(self) -> None:
-        self._take_back_asked()
+    def _step_as_leader(self) -> None:
+        self._cancel_request()
         current = self._round
         if current is not None and current.term != self._engine.term:
-            self._take_back_round()
+            self._cancel_round()
             current = None
-        if current is None or not (current.reads or current.questions):
+        if current is None or not (current.reads or current.follower_requests):
             self._begin_round()
         elif now() - current.sent_at >= self._resend_s:
             self._ping(current)
 
     def _begin_round(self) -> None:
         self._round = None
-        if not (self._queued or self._questions) or self.lacks_lease():
+        if not (self._queued or self._follower_requests) or self.lacks_lease():
             return
         index = self._commit_index()
         if index < self._engine.noop_index():
             return  # The commit index may be stale until an entry of this term commits.
         self._seq += 1
-        questions = list(self._questions.values())
-        self._round = Round(self._engine.term, self._seq, index, self._queued, questions)
+        follower_requests = list(self._follower_requests.values())
+        self._round = Round(self._engine.term, self._seq, index, self._queued, follower_requests)
         self._queued = []
-        self._questions = {}
+        self._follower_requests = {}
         self._ping(self._round)
-        self._count(self._round)
+        self._finish_if_confirmed(self._round)
 
     def _commit_index(self) -> int:
         """Return the commit index. On a sole voter, it is limited to the durable index (A9)."""
         commit = self._engine.commit_index
-        if not self._roster.is_only_voter or not self._guards.on("a9_own_disk"):
+        if not self._member_tracker.is_only_voter or not self._guards.on("a9_own_disk"):
             return commit
         return min(commit, self._journal.durable_index)
 
     def _ping(self, current: Round) -> None:
         current.sent_at = now()
         ping = ReadPing(current.term, current.seq)
-        for peer in self._roster.voters:
+        for peer in self._member_tracker.voters:
             if peer not in current.confirmed_by:
                 self._send_queue.send(peer, ping)
 
@@ -205,33 +206,35 @@ class Reads(RaftComponent):
             return
         if engine.is_leader and engine.term == current.term:
             current.confirmed_by.add(peer)
-            self._count(current)
+            self._finish_if_confirmed(current)
 
-    def _count(self, current: Round) -> None:
-        if not self._roster.is_majority(current.confirmed_by | {self._config.node_id}):
+    def _finish_if_confirmed(self, current: Round) -> None:
+        if not self._member_tracker.is_majority(current.confirmed_by | {self._config.node_id}):
             return
         self._round = None
         self._counters.read_rounds += 1
         self._wait_applied(current.index, current.reads)
-        if current.questions:
+        if current.follower_requests:
             # The followers need the commit index to apply that far.
             self._replicator.send(heartbeat=False, announce=True)
-        for question in current.questions:
-            if question.epoch == self._network.epoch(question.peer):
-                self._send_queue.send(question.peer, ReadAnswer(question.seq, current.index))
+        for follower_request in current.follower_requests:
+            if follower_request.epoch == self._network.epoch(follower_request.peer):
+                self._send_queue.send(
+                    follower_request.peer, ReadAnswer(follower_request.seq, current.index)
+                )
 
     def on_ask(self, peer: str, message: ReadAsk) -> None:
         if not self._engine.is_leader:
             self._send_queue.send(peer, ReadAnswer(message.seq, 0))
             return
-        question = Question(peer, self._network.epoch(peer), message.seq)
-        if self._round is None or question not in self._round.questions:
-            self._questions[peer] = question
+        follower_request = Question(peer, self._network.epoch(peer), message.seq)
+        if self._round is None or follower_request not in self._round.follower_requests:
+            self._follower_requests[peer] = follower_request
 
-    def _take_back_round(self) -> None:
+    def _cancel_round(self) -> None:
         """Cancel the round after losing leadership. Local reads are requeued; followers ask
         again."""
-        self._questions.clear()
+        self._follower_requests.clear()
         if self._round is not None:
             self._queued = self._round.reads + self._queued
             self._round = None
@@ -247,51 +250,51 @@ class Reads(RaftComponent):
         elif message.term < engine.term and self._guards.on("c3_higher_term"):
             self._send_queue.send_when_durable(peer, HigherTerm(engine.term))
 
-    def _follow(self) -> None:
-        self._take_back_round()
+    def _step_as_follower(self) -> None:
+        self._cancel_round()
         leader = self._engine.leader() or ""
         epoch = self._network.epoch(leader)
-        asked = self._asked
-        if asked is not None and (asked.leader, asked.epoch) != (leader, epoch):
-            self._take_back_asked()
-        asked = self._asked
-        if asked is None or not asked.reads:
-            self._ask(leader, epoch)
-        elif now() - asked.sent_at >= self._resend_s:
-            asked.sent_at = now()
-            self._send_queue.send(leader, ReadAsk(asked.seq))
+        request = self._pending_request
+        if request is not None and (request.leader, request.epoch) != (leader, epoch):
+            self._cancel_request()
+        request = self._pending_request
+        if request is None or not request.reads:
+            self._request_read_index(leader, epoch)
+        elif now() - request.sent_at >= self._resend_s:
+            request.sent_at = now()
+            self._send_queue.send(leader, ReadAsk(request.seq))
 
-    def _ask(self, leader: str, epoch: int) -> None:
-        self._asked = None
-        if not self._queued or not epoch or now() < self._ask_not_before:
+    def _request_read_index(self, leader: str, epoch: int) -> None:
+        self._pending_request = None
+        if not self._queued or not epoch or now() < self._request_not_before:
             return
         self._seq += 1
-        self._asked = PendingReadIndex(leader, epoch, self._seq, now(), self._queued)
+        self._pending_request = PendingReadIndex(leader, epoch, self._seq, now(), self._queued)
         self._queued = []
         self._send_queue.send(leader, ReadAsk(self._seq))
 
     def on_answer(self, peer: str, message: ReadAnswer) -> None:
-        asked = self._asked
-        if asked is None or (asked.leader, asked.seq) != (peer, message.seq):
+        request = self._pending_request
+        if request is None or (request.leader, request.seq) != (peer, message.seq):
             return
         if message.index:
-            self._asked = None
-            self._wait_applied(message.index, asked.reads)
+            self._pending_request = None
+            self._wait_applied(message.index, request.reads)
         else:
             # That node is not the leader; wait to learn the new one.
-            self._ask_not_before = now() + self._resend_s
-            self._take_back_asked()
+            self._request_not_before = now() + self._resend_s
+            self._cancel_request()
 
-    def _take_back_asked(self) -> None:
-        if self._asked is not None:
-            self._queued = self._asked.reads + self._queued
-            self._asked = None
+    def _cancel_request(self) -> None:
+        if self._pending_request is not None:
+            self._queued = self._pending_request.reads + self._queued
+            self._pending_request = None
 
     # Ends ----------------------------------------------------------------------------------
 
     def _wait_applied(self, index: int, reads: list[Read]) -> None:
         if reads:
-            self._confirmed.append(Confirmed(index, reads))
+            self._confirmed.append(ConfirmedReads(index, reads))
 
     def _serve_applied(self) -> None:
         applied = self._engine.applied_index
@@ -303,31 +306,31 @@ class Reads(RaftComponent):
                     self._end(read, confirmed.index)
         self._confirmed = [c for c in self._confirmed if c.index > applied]
 
-    def _end(self, read: Read, answer: int | ReadError) -> None:
-        self._waiting -= 1
-        self._counters.reads_failed += isinstance(answer, ReadError)
-        self._ended.append((read, answer))
+    def _end(self, read: Read, result: int | ReadError) -> None:
+        self._pending_count -= 1
+        self._counters.reads_failed += isinstance(result, ReadError)
+        self._ended.append((read, result))
 
     def _all_read_lists(self) -> Iterator[list[Read]]:
         yield self._queued
         if self._round is not None:
             yield self._round.reads
-        if self._asked is not None:
-            yield self._asked.reads
+        if self._pending_request is not None:
+            yield self._pending_request.reads
         for confirmed in self._confirmed:
             yield confirmed.reads
 
     def _expire(self) -> None:
-        at = now()
+        now_s = now()
         for reads in self._all_read_lists():
-            late = [read for read in reads if read.deadline <= at]
-            if late:
+            expired = [read for read in reads if read.deadline <= now_s]
+            if expired:
                 reason = self._timeout_reason(reads)
-                reads[:] = [read for read in reads if read.deadline > at]
-                for read in late:
+                reads[:] = [read for read in reads if read.deadline > now_s]
+                for read in expired:
                     self._end(read, ReadError(reason))
-        waiting = [read.deadline for reads in self._all_read_lists() for read in reads]
-        self._next_deadline = min(waiting, default=0.0)
+        deadlines = [read.deadline for reads in self._all_read_lists() for read in reads]
+        self._next_deadline = min(deadlines, default=0.0)
 
     def _timeout_reason(self, reads: list[Read]) -> ReadFailure:
         if any(confirmed.reads is reads for confirmed in self._confirmed):

@@ -35,18 +35,18 @@ class Proposals:
     def __init__(self, config: ConsensusConfig, guards: Guards, counters: Counters) -> None:
         self._config = config
         self._counters = counters
-        self._calls_outside = guards.on("a11_callbacks_outside")
-        self._ends_late = guards.on("c6_deadline")
+        self._defers_callbacks = guards.on("a11_callbacks_outside")
+        self._enforces_timeout = guards.on("c6_deadline")
         self._is_bounded = guards.on("c8_bounds")
         self._queued: deque[Proposal] = deque()
         self._in_log: deque[Proposal] = deque()  # by index
         self._ended: deque[tuple[Proposal, ProposalOutcome, object]] = deque()
         self._bytes = 0
         # The leader's own configuration entries in `_in_log`; they count towards no limit.
-        self._own = 0
+        self._configuration_count = 0
 
     def __len__(self) -> int:
-        return len(self._queued) + len(self._in_log) - self._own
+        return len(self._queued) + len(self._in_log) - self._configuration_count
 
     @property
     def queued(self) -> int:
@@ -74,9 +74,9 @@ class Proposals:
     def next_queued(self) -> Proposal:
         return self._queued.popleft()
 
-    def enter(self, index: int, term: int, callback: ProposalCallback) -> None:
+    def track_configuration(self, index: int, term: int, callback: ProposalCallback) -> None:
         """Track a configuration entry that the leader appended directly."""
-        self._own += 1
+        self._configuration_count += 1
         self._in_log.append(Proposal(b"", callback, now(), 0, index, term, is_own=True))
 
     def entered(self, proposal: Proposal, index: int, term: int) -> None:
@@ -84,14 +84,14 @@ class Proposals:
         proposal.entry = b""  # the log has it now
         self._in_log.append(proposal)
 
-    def applied(self, index: int, term: int, result: object) -> None:
+    def on_applied(self, index: int, term: int, result: object) -> None:
         """Complete the proposal of an applied entry, and refuse proposals that it displaced."""
         if not self._in_log:
             return
         while self._in_log and self._in_log[0].index <= index:
             proposal = self._in_log.popleft()
             self._bytes -= proposal.size
-            self._own -= proposal.is_own
+            self._configuration_count -= proposal.is_own
             if (proposal.index, proposal.term) == (index, term):
                 self._counters.commit.add(now() - proposal.started)
                 self._ended.append((proposal, ProposalOutcome.APPLIED, result))
@@ -103,7 +103,7 @@ class Proposals:
                         "a new leader replaced this log entry before it was committed",
                     )
                 )
-        if not self._calls_outside:
+        if not self._defers_callbacks:
             while self._ended:  # what the library does
                 proposal, outcome, answer = self._ended.popleft()
                 proposal.callback(outcome, answer)
@@ -115,21 +115,21 @@ class Proposals:
             self._ended.append((self._in_log.popleft(), ProposalOutcome.UNKNOWN, reason))
         while self._queued:
             self._ended.append((self._queued.popleft(), ProposalOutcome.REFUSED, reason))
-        self._bytes = self._own = 0
+        self._bytes = self._configuration_count = 0
 
     def expire(self) -> None:
         """End the proposals that have timed out. Both queues are in submission order."""
-        if not (self._queued or self._in_log) or not self._ends_late:
+        if not (self._queued or self._in_log) or not self._enforces_timeout:
             return
-        limit = now() - self._config.proposal_timeout_ms / 1000
-        while self._queued and self._queued[0].started < limit:
+        cutoff = now() - self._config.proposal_timeout_ms / 1000
+        while self._queued and self._queued[0].started < cutoff:
             proposal = self._queued.popleft()
             self._bytes -= proposal.size
             self._ended.append(
                 (proposal, ProposalOutcome.REFUSED, f"{BUSY}: timed out before it was logged")
             )
         for proposal in self._in_log:
-            if proposal.started >= limit:
+            if proposal.started >= cutoff:
                 break
             if proposal.callback is not _already_ended:
                 self._ended.append(

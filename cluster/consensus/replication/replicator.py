@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from cluster.consensus.component_dependencies import RaftComponent, Shared
-from cluster.consensus.log.full_disk_handling import Space
+from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
+from cluster.consensus.log.full_disk_handling import DiskSpace
 from cluster.consensus.network.message_format import (
     EMPTY,
     Append,
@@ -42,7 +42,7 @@ class FollowerProgress:
     next_index: int  # The next entry to send.
     seq: int = 0
     rewind_seq: int = 0  # replies to messages before it may not rewind again
-    acked: int = 0  # durable at the follower; may be ahead of the leader's own disk
+    match_index: int = 0  # durable at the follower; may be ahead of the leader's own disk
     sent_commit: int = 0
     epoch: int = 0  # The epoch of the connection that this state applies to.
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)  # (last index, bytes)
@@ -66,20 +66,20 @@ class FollowerProgress:
 class Replicator(RaftComponent):
     """Replicates the leader's log to all followers and computes the commit index."""
 
-    def __init__(self, shared: Shared, space: Space) -> None:
-        super().__init__(shared)
+    def __init__(self, dependencies: RaftDependencies, space: DiskSpace) -> None:
+        super().__init__(dependencies)
         self._space = space
-        self._waits_for_disk = shared.guards.on("persist_then_speak")
-        self._has_window = shared.guards.on("flow_window")
-        self._never_rewinds = shared.guards.on("a3_no_rewind")
-        self._counts_own_disk = shared.guards.on("a9_own_disk")
-        self._counts_own_term = shared.guards.on("own_term_commit")
+        self._waits_for_disk = dependencies.guards.on("persist_then_speak")
+        self._has_window = dependencies.guards.on("flow_window")
+        self._never_rewinds = dependencies.guards.on("a3_no_rewind")
+        self._counts_own_disk = dependencies.guards.on("a9_own_disk")
+        self._counts_own_term = dependencies.guards.on("own_term_commit")
         self._progress: dict[str, FollowerProgress] = {}
-        self._furthest = 0  # The highest index that any follower has acknowledged.
-        self._encoded: dict[int, tuple[int, bool, Blob]] = {}  # first -> (last, is full, blob)
-        self._latest: tuple[tuple[int | str | None, ...], Append] | None = None
+        self._highest_match_index = 0  # The highest index that any follower has acknowledged.
+        self._batch_cache: dict[int, tuple[int, bool, Blob]] = {}  # first -> (last, is full, blob)
+        self._last_append: tuple[tuple[int | str | None, ...], Append] | None = None
         self.snapshots: SnapshotStore | None = None
-        self.on_suspect: Callable[[int], None] = lambda index: None
+        self.on_suspect_snapshot: Callable[[int], None] = lambda index: None
 
     # Life of a leadership ------------------------------------------------------------------
 
@@ -89,18 +89,18 @@ class Replicator(RaftComponent):
 
     def members_changed(self) -> None:
         """Start replicating to new members, including learners, and stop for removed ones."""
-        for peer in [peer for peer in self._progress if peer not in self._roster.others]:
+        for peer in [peer for peer in self._progress if peer not in self._member_tracker.others]:
             self._drop_sender(self._progress.pop(peer))
-        for peer in self._roster.others:
+        for peer in self._member_tracker.others:
             if peer not in self._progress:
                 self._progress[peer] = FollowerProgress(self._journal.last_index + 1)
 
     def end(self) -> None:
         self.drop_senders()
         self._progress = {}
-        self._furthest = 0
-        self._encoded.clear()
-        self._latest = None
+        self._highest_match_index = 0
+        self._batch_cache.clear()
+        self._last_append = None
 
     def peer_connected(self, peer: str) -> None:
         """Resume from the last acknowledged entry after a reconnect, as messages in flight were
@@ -115,32 +115,32 @@ class Replicator(RaftComponent):
         progress.forget_in_flight()
         progress.sent_commit = 0
         self._drop_sender(progress)
-        if progress.acked:
-            progress.next_index = progress.acked + 1
+        if progress.match_index:
+            progress.next_index = progress.match_index + 1
 
-    def acked(self, peer: str) -> int:
+    def match_index(self, peer: str) -> int:
         progress = self._progress.get(peer)
-        return progress.acked if progress is not None else 0
+        return progress.match_index if progress is not None else 0
 
     def lowest_sender_index(self) -> int | None:
         """Return the index of the oldest snapshot being sent."""
-        found = [p.sender.index for p in self._progress.values() if p.sender is not None]
-        return min(found) if found else None
+        indexes = [p.sender.index for p in self._progress.values() if p.sender is not None]
+        return min(indexes) if indexes else None
 
     def lowest_needed_index(self) -> int | None:
         """Return the index after which the log must be kept for followers that receive a snapshot,
         or the entries written during its transfer (C5). Without those entries, such a follower
         needs another snapshot, and may never catch up."""
-        found = [
-            progress.sender.index if progress.sender is not None else progress.acked
+        indexes = [
+            progress.sender.index if progress.sender is not None else progress.match_index
             for peer, progress in self._progress.items()
             if progress.sender is not None
-            or (progress.acked < progress.backlog_end and self._network.epoch(peer))
+            or (progress.match_index < progress.backlog_end and self._network.epoch(peer))
         ]
         # Keeping the log does not help a follower whose next entry is already gone.
-        return min((index for index in found if index >= self._journal.first_index), default=None)
+        return min((index for index in indexes if index >= self._journal.first_index), default=None)
 
-    def trust(self, index: int) -> None:
+    def clear_snapshot_suspicion(self, index: int) -> None:
         """Resume sending a snapshot that a follower rejected, because the local file is intact."""
         for progress in self._progress.values():
             if progress.sender is not None and progress.sender.index == index:
@@ -159,16 +159,16 @@ class Replicator(RaftComponent):
         journal = self._journal
         # A sole voter becomes leader before its term is durable. After a power loss it could lead
         # the same term again, and a learner could not tell the two apart.
-        is_known = journal.hard_state_generation <= journal.durable_generation
-        if not self._engine.is_leader or (self._waits_for_disk and not is_known):
+        is_term_durable = journal.hard_state_generation <= journal.durable_generation
+        if not self._engine.is_leader or (self._waits_for_disk and not is_term_durable):
             return
-        last = journal.last_index
+        last_index = journal.last_index
         is_for_all = heartbeat or announce
         if heartbeat:
-            self._align()
+            self._align_sequences()
         for peer, progress in self._progress.items():
-            has_all = progress.next_index > last and progress.sender is None
-            if has_all and not is_for_all:
+            is_caught_up = progress.next_index > last_index and progress.sender is None
+            if is_caught_up and not is_for_all:
                 continue
             epoch = self._network.epoch(peer)
             if epoch:
@@ -177,7 +177,7 @@ class Replicator(RaftComponent):
                     self.peer_connected(peer)
                 self._send_to(peer, progress, heartbeat=heartbeat, announce=announce)
 
-    def _align(self) -> None:
+    def _align_sequences(self) -> None:
         """Equalize the followers' sequence numbers, so that one encoded message serves them all."""
         seq = max((progress.seq for progress in self._progress.values()), default=0)
         for progress in self._progress.values():
@@ -198,7 +198,7 @@ class Replicator(RaftComponent):
 
     def _send_entries(self, peer: str, progress: FollowerProgress) -> bool:
         """Send as many entries as the window allows. Return whether sending was attempted."""
-        if self._space.is_out_at(peer):
+        if self._space.is_peer_full(peer):
             return False
         first, last = progress.next_index, self._journal.last_index
         while (
@@ -220,29 +220,29 @@ class Replicator(RaftComponent):
     def _send_append(
         self, peer: str, progress: FollowerProgress, seq: int, count: int, blob: Blob
     ) -> bool:
-        previous, commit = progress.next_index - 1, self._engine.commit_index
-        known = seq, commit, previous, count, self._roster.log_incarnation
-        if self._latest is None or self._latest[0] != known:
-            term, previous_term = self._engine.term, self._journal.term_at(previous) or 0
-            message = Append(term, seq, commit, previous, previous_term, count, known[-1])
-            self._latest = known, message
+        prev_index, commit = progress.next_index - 1, self._engine.commit_index
+        cache_key = seq, commit, prev_index, count, self._member_tracker.log_incarnation
+        if self._last_append is None or self._last_append[0] != cache_key:
+            term, previous_term = self._engine.term, self._journal.term_at(prev_index) or 0
+            message = Append(term, seq, commit, prev_index, previous_term, count, cache_key[-1])
+            self._last_append = cache_key, message
         progress.sent_commit = commit
-        return self._network.send(peer, self._latest[1], blob)
+        return self._network.send(peer, self._last_append[1], blob)
 
     def _batch(self, first: int) -> tuple[int, Blob]:
         """Return the last index and encoding of the batch from `first`. Recent batches are
         cached."""
-        known = self._encoded.get(first)
+        cached = self._batch_cache.get(first)
         journal = self._journal
         # A short batch is encoded anew when more entries could join it by now.
-        if known is not None and (known[1] or known[0] == journal.last_index):
-            return known[0], known[2]
+        if cached is not None and (cached[1] or cached[0] == journal.last_index):
+            return cached[0], cached[2]
         entries = journal.entries(first, BATCH_BYTES, self._config.append_entries_max)
         blob = encode_entries(entries)
         last = entries[-1][1]
-        if len(self._encoded) >= 4:
-            self._encoded.pop(next(iter(self._encoded)))
-        self._encoded[first] = (last, last < journal.last_index, blob)
+        if len(self._batch_cache) >= 4:
+            self._batch_cache.pop(next(iter(self._batch_cache)))
+        self._batch_cache[first] = (last, last < journal.last_index, blob)
         return last, blob
 
     # Answers -------------------------------------------------------------------------------
@@ -260,10 +260,10 @@ class Replicator(RaftComponent):
             or message.term != self._engine.term
             or progress.next_index <= self._journal.last_index
             or epoch != self._network.epoch(peer)
-            or self._roster.is_unsettled
+            or self._member_tracker.needs_automatic_change
         ):
             return False
-        self._matched(peer, progress, message)
+        self._record_ack(peer, progress, message)
         return True
 
     def on_reply(self, peer: str, message: AppendReply) -> None:
@@ -277,7 +277,7 @@ class Replicator(RaftComponent):
         if message.reset:
             self._rewind(peer, progress, message)
         elif message.success:
-            self._matched(peer, progress, message)
+            self._record_ack(peer, progress, message)
         else:
             engine.note_answer(peer)
 
@@ -290,20 +290,20 @@ class Replicator(RaftComponent):
         progress.next_index = max(1, min(message.next_index, self._journal.last_index + 1))
         progress.forget_in_flight()
         self._counters.rewinds += 1
-        before = progress.next_index - 1
-        if before < progress.acked:
+        prev_index = progress.next_index - 1
+        if prev_index < progress.match_index:
             # It lost what it had acknowledged (a disk without fsync): never count that again.
             self._counters.errors["ack_withdrawn"] += 1
-            progress.acked = before
+            progress.match_index = prev_index
 
-    def _matched(self, peer: str, progress: FollowerProgress, message: AppendReply) -> None:
+    def _record_ack(self, peer: str, progress: FollowerProgress, message: AppendReply) -> None:
         engine, index = self._engine, message.next_index - 1
         if index > self._journal.last_index:
             self._counters.errors["ack_of_the_future"] += 1
             return
         engine.note_answer(peer)
-        self._furthest = max(self._furthest, index)
-        progress.acked = max(progress.acked, index)
+        self._highest_match_index = max(self._highest_match_index, index)
+        progress.match_index = max(progress.match_index, index)
         while progress.in_flight and progress.in_flight[0][0] <= index:
             progress.in_flight_bytes -= progress.in_flight.popleft()[1]
         if progress.sender is not None and index >= progress.sender.index:
@@ -317,13 +317,13 @@ class Replicator(RaftComponent):
         """Advance the commit index to the last entry on a majority of disks, if that entry is of
         the current term. Entries of earlier terms commit only indirectly (Raft 5.4.2)."""
         engine, index = self._engine, self._quorum_index()
-        is_own = self._journal.term_at(index) == engine.term or not self._counts_own_term
-        if index > engine.commit_index and is_own:
+        is_current_term = self._journal.term_at(index) == engine.term or not self._counts_own_term
+        if index > engine.commit_index and is_current_term:
             engine.commit(index)
 
     def lacks_space(self, peer: str) -> bool:
         """Return whether the peer has reported a full disk."""
-        return self._space.is_out_at(peer)
+        return self._space.is_peer_full(peer)
 
     def is_commit_due(self) -> bool:
         """Return whether a majority holds entries that are not yet marked as committed."""
@@ -332,24 +332,32 @@ class Replicator(RaftComponent):
     def _quorum_index(self) -> int:
         """Return the last index on any majority of disks. A slow leader disk does not delay commits
         until it is OWN_LAG_ENTRIES_MAX entries behind."""
-        journal, roster, commit = self._journal, self._roster, self._engine.commit_index
+        journal, member_tracker, commit = (
+            self._journal,
+            self._member_tracker,
+            self._engine.commit_index,
+        )
         last = journal.last_index
-        if commit == last or (self._furthest <= commit and not roster.is_only_voter):
+        if commit == last or (
+            self._highest_match_index <= commit and not member_tracker.is_only_voter
+        ):
             return commit
         durable = journal.durable_index if self._counts_own_disk else last
-        known = self._progress
-        held = [known[peer].acked if peer in known else 0 for peer in roster.voters]
-        if roster.is_voter:
-            held.append(durable)
-        held.sort()
-        return min(held[-roster.quorum], durable + OWN_LAG_ENTRIES_MAX)
+        progress = self._progress
+        match_indexes = [
+            progress[peer].match_index if peer in progress else 0 for peer in member_tracker.voters
+        ]
+        if member_tracker.is_voter:
+            match_indexes.append(durable)
+        match_indexes.sort()
+        return min(match_indexes[-member_tracker.quorum], durable + OWN_LAG_ENTRIES_MAX)
 
     def others_are_ahead(self) -> bool:
         """Return whether a majority of the voters have durable entries that the leader's disk
         lacks."""
         durable = self._journal.durable_index
-        return self._roster.is_majority(
-            {peer for peer, progress in self._progress.items() if progress.acked > durable}
+        return self._member_tracker.is_majority(
+            {peer for peer, progress in self._progress.items() if progress.match_index > durable}
         )
 
     # Snapshots -----------------------------------------------------------------------------
@@ -364,21 +372,23 @@ class Replicator(RaftComponent):
                 self._counters.errors["no_snapshot_to_send"] += 1
                 return
         sender = progress.sender
-        if self._believes_busy(progress):
+        if self._is_installing(progress):
             self._engine.note_answer(peer)
-        room = self._network.writable(peer) and not self._space.is_out_at(peer)
-        for chunk, blob in sender.pump(self._engine.term, progress, heartbeat=heartbeat, room=room):
+        has_room = self._network.writable(peer) and not self._space.is_peer_full(peer)
+        for chunk, blob in sender.pump(
+            self._engine.term, progress, heartbeat=heartbeat, room=has_room
+        ):
             if not self._network.send(peer, chunk, blob):
                 return
         if sender.is_suspect:
-            self.on_suspect(sender.index)
+            self.on_suspect_snapshot(sender.index)
 
     def awaits_install(self) -> bool:
         """Return whether a silent follower is assumed to be alive because it installs a
         snapshot."""
-        return any(self._believes_busy(progress) for progress in self._progress.values())
+        return any(self._is_installing(progress) for progress in self._progress.values())
 
-    def _believes_busy(self, progress: FollowerProgress) -> bool:
+    def _is_installing(self, progress: FollowerProgress) -> bool:
         if not self._guards.on("c4_install_alive"):
             return False
         return progress.sender is not None and progress.sender.is_installing()
@@ -393,7 +403,7 @@ class Replicator(RaftComponent):
         if progress.sender is not None:
             progress.sender.on_reply(message)
             if progress.sender.is_suspect:
-                self.on_suspect(progress.sender.index)
+                self.on_suspect_snapshot(progress.sender.index)
             self._send_to(peer, progress, heartbeat=False, announce=False)
 
     def _drop_sender(self, progress: FollowerProgress) -> None:
@@ -420,41 +430,41 @@ def call_after_delay(work: Work) -> None:
     loop.call_later(ANNOUNCE_AFTER_S, loop.call_soon, work)
 
 
-class Announcer(RaftComponent):
+class CommitAnnouncer(RaftComponent):
     """Sends the leader's commit index to followers after a short delay."""
 
     def __init__(
         self,
-        shared: Shared,
+        dependencies: RaftDependencies,
         proposals: Proposals,
         replicator: Replicator,
         later: Callable[[Work], object],
     ) -> None:
-        super().__init__(shared)
+        super().__init__(dependencies)
         self._proposals = proposals
         self._replicator = replicator
         self._later = later
-        self._announced = shared.engine.commit_index
+        self._announced = dependencies.engine.commit_index
         self._announced_at = 0.0
-        self._is_planned = False
+        self._is_scheduled = False
 
     def announce_if_advanced(self) -> None:
         """Schedule an announcement if the commit index has advanced. Called after each run."""
         commit = self._engine.commit_index
         if not self._engine.is_leader:
             self._announced = commit
-        elif commit > self._announced and not self._is_planned:
-            self._is_planned = True
+        elif commit > self._announced and not self._is_scheduled:
+            self._is_scheduled = True
             self._later(self._announce)
 
     def _announce(self) -> None:
         """Send the commit index. While later entries are pending, limit the rate, as they carry it
         too."""
-        self._is_planned = False
-        commit, at = self._engine.commit_index, now()
+        self._is_scheduled = False
+        commit, now_s = self._engine.commit_index, now()
         if commit <= self._announced:
             return
         is_last = commit == self._journal.last_index and not self._proposals.queued
-        if is_last or at - self._announced_at >= ANNOUNCE_EVERY_S:
-            self._announced, self._announced_at = commit, at
+        if is_last or now_s - self._announced_at >= ANNOUNCE_EVERY_S:
+            self._announced, self._announced_at = commit, now_s
             self._replicator.send(heartbeat=False, announce=True)

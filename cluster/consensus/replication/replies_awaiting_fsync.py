@@ -22,7 +22,7 @@ class SendQueue:
         self._network = network
         self._journal = journal
         self._waits_for_disk = guards.on("persist_then_speak")
-        self._knows_epoch = guards.on("outbox_epoch")
+        self._checks_epoch = guards.on("outbox_epoch")
         self._held: deque[tuple[int, str, int, Message]] = deque()
 
     def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool:
@@ -41,8 +41,8 @@ class SendQueue:
         """Send the held messages whose journal generation is now durable."""
         while self._held and self._held[0][0] <= self._journal.durable_generation:
             _, peer, epoch, message = self._held.popleft()
-            is_same = epoch != 0 and epoch == self._network.epoch(peer)
+            is_same_connection = epoch != 0 and epoch == self._network.epoch(peer)
             if isinstance(message, AppendReply) and message.term < self._journal.getCurrentTerm():
                 continue
-            if is_same or not self._knows_epoch:
+            if is_same_connection or not self._checks_epoch:
                 self._network.send(peer, message)

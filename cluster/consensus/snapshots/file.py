@@ -20,7 +20,7 @@ from cluster.consensus.members.member_list import (
     MemberList,
     decode_members,
     encode_members,
-    first_members,
+    initial_members,
 )
 from cluster.fast_zlib import crc32
 
@@ -100,7 +100,7 @@ def write_copy(
     """Write a standalone snapshot with an empty membership, such as for a backup. See
     `read_copy`."""
     write_content(
-        file, cluster=cluster, index=index, term=term, members=first_members(()), chunks=chunks
+        file, cluster=cluster, index=index, term=term, members=initial_members(()), chunks=chunks
     )
 
 
@@ -185,29 +185,33 @@ def validate(storage: Storage, path: Path, cluster: bytes, index: int, term: int
 def _check_header(data: bytes, cluster: bytes, index: int, term: int) -> None:
     if len(data) < HEADER.size:
         raise SnapshotFileError("the header is cut off in the snapshot file")
-    magic, version, found, at_index, at_term, crc = HEADER.unpack(data)
+    magic, version, stored_cluster, stored_index, stored_term, crc = HEADER.unpack(data)
     if magic != MAGIC or crc != crc32(data[:-4]):
         raise SnapshotFileError(
             "the header is damaged in the snapshot file (wrong signature or checksum)"
         )
     if version != FORMAT:
         raise SnapshotFileError(f"the snapshot's format {version} is unknown to this release")
-    if found != cluster:
+    if stored_cluster != cluster:
         raise SnapshotFileError(
             "the snapshot cannot be used, because it belongs to another cluster"
         )
-    if (at_index, at_term) != (index, term):
+    if (stored_index, stored_term) != (index, term):
         raise SnapshotFileError(
-            f"the snapshot is not the expected one: it holds index {at_index}, not {index} "
-            f"(its term is {at_term}, and term {term} was expected)"
+            f"the snapshot is not the expected one: it holds index {stored_index}, not {index} "
+            f"(its term is {stored_term}, and term {term} was expected)"
         )
 
 
 def _check_trailer(data: bytes, total_crc: int, count: int, size: int) -> None:
     if len(data) != TRAILER.size:
         raise SnapshotFileError("the snapshot is damaged: the file's trailer has the wrong size")
-    _, crc, chunks, content, own = TRAILER.unpack(data)
-    if own != crc32(data[:-4]) or (crc, chunks, content) != (total_crc, count, size):
+    _, crc, chunk_count, content_bytes, trailer_crc = TRAILER.unpack(data)
+    if trailer_crc != crc32(data[:-4]) or (crc, chunk_count, content_bytes) != (
+        total_crc,
+        count,
+        size,
+    ):
         raise SnapshotFileError(
             "the snapshot is damaged: the file does not match the checksum or size in its trailer"
         )

@@ -27,20 +27,20 @@ class ForkedChild:
     """Runs work in a forked child process, one at a time."""
 
     def __init__(self) -> None:
-        self._child = 0
+        self._child_pid = 0
 
     async def run(self, work: BackgroundWork) -> None:
         """Run `work` in a child and wait for it. Raises SnapshotError if the child fails."""
         reader, writer = os.pipe()
         parent = os.getpid()
         try:
-            self._child = os.fork()
-            if self._child == 0:
+            self._child_pid = os.fork()
+            if self._child_pid == 0:
                 run_child(lambda: work(lambda: os.getppid() == parent), writer)
             os.close(writer)
             writer = -1
-            _, status = await asyncio.to_thread(os.waitpid, self._child, 0)
-            self._child = 0
+            _, status = await asyncio.to_thread(os.waitpid, self._child_pid, 0)
+            self._child_pid = 0
             if status != 0:
                 message = os.read(reader, ERROR_BYTES).decode(errors="replace")
                 raise SnapshotError(
@@ -53,9 +53,9 @@ class ForkedChild:
                 os.close(writer)
 
     def kill(self) -> None:
-        if self._child:
+        if self._child_pid:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self._child, signal.SIGKILL)
+                os.kill(self._child_pid, signal.SIGKILL)
 
 
 def run_child(work: Callable[[], None], error_pipe: int) -> None:
@@ -70,8 +70,8 @@ def run_child(work: Callable[[], None], error_pipe: int) -> None:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        kept = sorted({2, error_pipe, MAX_DESCRIPTOR, *DESCRIPTORS})
-        for before, after in pairwise(kept):
+        open_descriptors = sorted({2, error_pipe, MAX_DESCRIPTOR, *DESCRIPTORS})
+        for before, after in pairwise(open_descriptors):
             os.closerange(max(before + 1, 3), after)
         with contextlib.suppress(OSError):
             os.nice(10)

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 from cluster.consensus.log.file_system_interface import Open
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import FIX, Recovered
-from cluster.consensus.log.segments import DiskFullError, as_full
-from cluster.consensus.members.current_configuration import Roster
+from cluster.consensus.log.recovery import RECOVERY_ADVICE, Recovered
+from cluster.consensus.log.segments import DiskFullError, to_disk_full_error
+from cluster.consensus.members.current_configuration import MemberTracker
 from cluster.consensus.network.message_format import AppendReply, SnapshotChunk, SnapshotReply
 from cluster.consensus.public_types import (
     Adopt,
@@ -26,7 +26,7 @@ from cluster.consensus.public_types import (
     ReplicatedMachine,
 )
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.replication.follower_appends import Acceptor
+from cluster.consensus.replication.follower_appends import AppendHandler
 from cluster.consensus.safety_guards import ALL_ON, Guards
 
 from .file import SnapshotFile, SnapshotFileError
@@ -42,97 +42,102 @@ class Installer:
 
     def __init__(
         self,
-        acceptor: Acceptor,
+        append_handler: AppendHandler,
         machine: ReplicatedMachine,
         receiver: SnapshotReceiver,
         store: SnapshotStore,
-        roster: Roster,
+        member_tracker: MemberTracker,
     ) -> None:
-        self._roster = roster
-        self._acceptor = acceptor
+        self._member_tracker = member_tracker
+        self._append_handler = append_handler
         self._machine = machine
         self._receiver = receiver
         self._store = store
         self.run_in_background: Callable[[Callable[[], None]], None] = lambda job: job()
         if isinstance(machine, LoadsInBackground):
-            loads = machine
-            receiver.load = lambda snapshot: loads.load(store.read(snapshot))
+            loader = machine
+            receiver.load = lambda snapshot: loader.load(store.read(snapshot))
         self._no_room_until = 0.0
-        self._last: tuple[int, int] = (0, 0)  # term and seq of the latest chunk
+        self._last_term_and_seq: tuple[int, int] = (0, 0)  # term and seq of the latest chunk
         self.on_installed: Callable[[SnapshotFile], None] = lambda snapshot: None
 
     def on_chunk(self, peer: str, chunk: SnapshotChunk, data: bytes) -> None:
         """Store a snapshot chunk. Every chunk gets a reply, to show that this node is alive
         (C4)."""
-        acceptor = self._acceptor
-        self._last = (chunk.term, chunk.seq)
+        append_handler = self._append_handler
+        self._last_term_and_seq = (chunk.term, chunk.seq)
         if self._is_too_old(chunk.index):
             self._receiver.abandon()
-            self._acknowledge(peer, acceptor.engine.commit_index)
+            self._acknowledge(peer, append_handler.engine.commit_index)
             return
-        if acceptor.space.is_out or now() < self._no_room_until:
+        if append_handler.space.is_full or now() < self._no_room_until:
             self._receiver.abandon()
-            acceptor.space.report_full(peer)
+            append_handler.space.report_full(peer)
             return
         try:
-            have = self._receiver.on_chunk(peer, chunk, data)
+            received_bytes = self._receiver.on_chunk(peer, chunk, data)
         except DiskFullError as error:
             self._no_room_until = now() + NO_ROOM_S
-            acceptor.counters.errors["no_room_for_snapshot"] += 1
+            append_handler.counters.errors["no_room_for_snapshot"] += 1
             logger.error("this node's disk has no room for snapshot %d: %s", chunk.index, error)
             self._receiver.abandon()
-            acceptor.space.report_full(peer)
+            append_handler.space.report_full(peer)
             return
-        acceptor.send_queue.send(peer, SnapshotReply(chunk.term, chunk.seq, chunk.index, have))
+        append_handler.send_queue.send(
+            peer, SnapshotReply(chunk.term, chunk.seq, chunk.index, received_bytes)
+        )
 
-    def on_arrived(self, peer: str, arrived: VerifiedSnapshot) -> None:
+    def on_arrived(self, peer: str, verified: VerifiedSnapshot) -> None:
         """Install a received snapshot. Called on the event loop once its file is verified and
         durable."""
-        acceptor = self._acceptor
-        engine, journal = acceptor.engine, acceptor.journal
-        snapshot = arrived.snapshot
+        append_handler = self._append_handler
+        engine, journal = append_handler.engine, append_handler.journal
+        snapshot = verified.snapshot
         if snapshot is None:
-            acceptor.counters.errors["bad_snapshot"] += 1
+            append_handler.counters.errors["bad_snapshot"] += 1
             logger.error(
-                "a snapshot from the leader cannot be used: %s; asking for it again", arrived.why
+                "a snapshot from the leader cannot be used: %s; asking for it again", verified.why
             )
             return
         if self._is_too_old(snapshot.index):
             return
         members = self._store.members(snapshot)
-        if arrived.adopt is not None:
-            self.run_in_background(arrived.adopt())
+        if verified.adopt is not None:
+            self.run_in_background(verified.adopt())
         else:
             restore(self._machine, self._store, snapshot)
         keeps_log = journal.term_at(snapshot.index) == snapshot.term
-        keeps_log = keeps_log and acceptor.guards.on("a5_keep_suffix")
-        if journal.is_blank and members.log_incarnation != self._roster.log_incarnation:
+        keeps_log = keeps_log and append_handler.guards.on("a5_keep_suffix")
+        if journal.is_blank and members.log_incarnation != self._member_tracker.log_incarnation:
             # The entry has the same index and term but is of another incarnation.
             keeps_log = False
         if not keeps_log:
             journal.reset(snapshot.index, snapshot.term)
         engine.applied_index = snapshot.index
         engine.commit_index = max(engine.commit_index, snapshot.index)
-        self._roster.restored(snapshot.index, members, keep_later=keeps_log)
+        self._member_tracker.restored(snapshot.index, members, keep_later=keeps_log)
         self.on_installed(snapshot)
-        acceptor.counters.snapshots_installed += 1
+        append_handler.counters.snapshots_installed += 1
         logger.info("installed snapshot %d from %s", snapshot.index, peer)
         self._acknowledge(peer, snapshot.index)
 
     def _acknowledge(self, peer: str, index: int) -> None:
         """Acknowledge `index`, which must be the snapshot's index or already committed here
         (A5)."""
-        term, seq = self._last
-        if not self._acceptor.guards.on("a5_ack_index"):
-            index = self._acceptor.journal.last_index  # what the library claims
-        if term == self._acceptor.engine.term:
-            self._acceptor.send_queue.send_when_durable(
+        term, seq = self._last_term_and_seq
+        if not self._append_handler.guards.on("a5_ack_index"):
+            index = self._append_handler.journal.last_index  # what the library claims
+        if term == self._append_handler.engine.term:
+            self._append_handler.send_queue.send_when_durable(
                 peer, AppendReply(term, seq, index + 1, False, True)
             )
 
     def _is_too_old(self, index: int) -> bool:
-        acceptor = self._acceptor
-        return acceptor.guards.on("a5_snapshot_age") and index <= acceptor.engine.commit_index
+        append_handler = self._append_handler
+        return (
+            append_handler.guards.on("a5_snapshot_age")
+            and index <= append_handler.engine.commit_index
+        )
 
 
 def restore(machine: ReplicatedMachine, store: SnapshotStore, snapshot: SnapshotFile) -> None:
@@ -162,7 +167,7 @@ async def restore_in_background(
 
 
 def choose_snapshot(
-    store: SnapshotStore, found: Recovered, guards: Guards = ALL_ON
+    store: SnapshotStore, recovered: Recovered, guards: Guards = ALL_ON
 ) -> SnapshotFile | None:
     """Return the newest intact snapshot that the journal continues, or None if none is needed.
 
@@ -176,21 +181,23 @@ def choose_snapshot(
         except (SnapshotFileError, OSError) as error:
             problems.append(f"snapshot {snapshot.path} is damaged: {error}")
             continue
-        if problems and found.base_index > snapshot.index:
+        if problems and recovered.base_index > snapshot.index:
             break
         for problem in problems:
             logger.error("%s; starting from %s, an older snapshot", problem, snapshot.path)
-        _check_reach(store, found, snapshot.index)
+        _require_no_gap(store, recovered, snapshot.index)
         return snapshot
     if not guards.on("b5_refuse_damage"):
         return None  # what the library does: start with nothing, and vote
     if problems:
-        raise ConsensusStartError(f"this node cannot start, because {problems[0]}; {FIX}")
-    _check_reach(store, found, 1)
+        raise ConsensusStartError(
+            f"this node cannot start, because {problems[0]}; {RECOVERY_ADVICE}"
+        )
+    _require_no_gap(store, recovered, 1)
     return None
 
 
-def align(journal: Journal, snapshot: SnapshotFile | None) -> None:
+def align_journal(journal: Journal, snapshot: SnapshotFile | None) -> None:
     """Make the journal consistent with the snapshot after a crash between their writes (B3)."""
     if snapshot is None:
         return
@@ -203,11 +210,11 @@ def align(journal: Journal, snapshot: SnapshotFile | None) -> None:
         journal.reset(snapshot.index, snapshot.term)
 
 
-def _check_reach(store: SnapshotStore, found: Recovered, index: int) -> None:
-    if found.base_index > index:
+def _require_no_gap(store: SnapshotStore, recovered: Recovered, index: int) -> None:
+    if recovered.base_index > index:
         raise ConsensusStartError(
-            f"the journal begins after entry {found.base_index}, but {store.folder} has no "
-            f"snapshot that reaches so far; {FIX}"
+            f"the journal begins after entry {recovered.base_index}, but {store.folder} has no "
+            f"snapshot that reaches so far; {RECOVERY_ADVICE}"
         )
 
 
@@ -244,7 +251,7 @@ class SnapshotReceiver:
         guards: Guards = ALL_ON,
     ) -> None:
         self._verifies_first = guards.on("a5_verify_first")
-        self._checks_place = guards.on("b13_chunk_place")
+        self._checks_offset = guards.on("b13_chunk_place")
         self._store = store
         self._storage = store.storage
         self._path = store.folder / INCOMING
@@ -253,7 +260,7 @@ class SnapshotReceiver:
         self.load: Callable[[SnapshotFile], Adopt] | None = None
         self._descriptor = -1
         self._key = (0, 0, 0)  # index, term, size
-        self._have = 0
+        self._received_bytes = 0
         self._is_verifying = False
 
     @property
@@ -265,15 +272,15 @@ class SnapshotReceiver:
         """Store a chunk if it is the next one, and return the number of bytes received so far."""
         key = (chunk.index, chunk.index_term, chunk.size)
         if self._is_verifying:
-            return self._have if key == self._key else 0
+            return self._received_bytes if key == self._key else 0
         if key != self._key or self._descriptor < 0:
             self._begin(key)
-        fits = chunk.offset == self._have or not self._checks_place
-        if data and fits and self._have + len(data) <= chunk.size:
+        is_next = chunk.offset == self._received_bytes or not self._checks_offset
+        if data and is_next and self._received_bytes + len(data) <= chunk.size:
             self._write(data)
-        if self._have == chunk.size:
+        if self._received_bytes == chunk.size:
             self._finish(peer)
-        return self._have
+        return self._received_bytes
 
     def abandon(self) -> None:
         """Drops an unfinished transfer, for example because the log caught up by itself."""
@@ -293,10 +300,10 @@ class SnapshotReceiver:
 
     def _write(self, data: bytes) -> None:
         try:
-            self._storage.write_at(self._descriptor, [data], self._have)
+            self._storage.write_at(self._descriptor, [data], self._received_bytes)
         except OSError as error:
-            raise as_full(error) from error
-        self._have += len(data)
+            raise to_disk_full_error(error) from error
+        self._received_bytes += len(data)
 
     def _finish(self, peer: str) -> None:
         index, term, _ = self._key
@@ -309,16 +316,16 @@ class SnapshotReceiver:
                 if verifies_first:
                     store.validate_as(path, index, term)
                 snapshot = store.publish(path, index, term)
-                if store.past is not None:
-                    store.past.break_off(index)
+                if store.archive is not None:
+                    store.archive.record_gap(index)
                 return self._loaded(snapshot)
             except (SnapshotFileError, OSError) as error:
                 return VerifiedSnapshot(None, f"snapshot {index} from {peer}: {error}")
 
-        def done(arrived: VerifiedSnapshot) -> None:
+        def done(verified: VerifiedSnapshot) -> None:
             self._is_verifying = False
             self._close()
-            self._on_arrived(peer, arrived)
+            self._on_arrived(peer, verified)
 
         self._verify(job, done)
 
@@ -336,4 +343,4 @@ class SnapshotReceiver:
             self._storage.close(self._descriptor)
         self._descriptor = -1
         self._key = (0, 0, 0)
-        self._have = 0
+        self._received_bytes = 0

@@ -21,7 +21,7 @@ from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, truncate_and_sync
 from cluster.consensus.log.segments import SegmentFiles
 from cluster.consensus.members.data_folder_identity import cluster_id_of, cluster_key, new_identity
-from cluster.consensus.members.member_list import MemberList, first_members
+from cluster.consensus.members.member_list import MemberList, initial_members
 from cluster.consensus.members.regions_and_generations import Founding, Layout, generation_of
 from cluster.consensus.network.listener import split_address
 from cluster.consensus.public_types import ConsensusStartError
@@ -45,9 +45,9 @@ def new_folder(data_dir: Path, node_id: str) -> Iterator[DataFolder]:
     folder = DataFolder(FILES, data_dir, node_id)
     folder.open()
     try:
-        folder.begin_filling()
+        folder.mark_unfinished()
         yield folder
-        folder.end_filling()
+        folder.mark_finished()
     except BaseException:
         _clear(data_dir)
         if is_new:
@@ -93,11 +93,11 @@ def bootstrap(
         file.finish()
     store.validate_as(temporary, index, term)
     store.publish(temporary, index, term)
-    found = read_journal(FILES, folder.journal, cluster_id, ALL_ON)
-    truncate_and_sync(FILES, folder.journal, found, ALL_ON)
-    files = SegmentFiles(FILES, folder.journal, cluster_id, found, SEGMENT_BYTES, fsync=True)
-    folder.sign(
-        new_identity(cluster_id, node_id, names), files, Journal(found, 1).segment_preamble()
+    recovered = read_journal(FILES, folder.journal, cluster_id, ALL_ON)
+    truncate_and_sync(FILES, folder.journal, recovered, ALL_ON)
+    files = SegmentFiles(FILES, folder.journal, cluster_id, recovered, SEGMENT_BYTES, fsync=True)
+    folder.initialize(
+        new_identity(cluster_id, node_id, names), files, Journal(recovered, 1).segment_preamble()
     )
     files.close()
 
@@ -105,7 +105,7 @@ def bootstrap(
 def _first_members_at(names: tuple[str, ...], index: int, term: int) -> MemberList:
     """Return the first configuration. If the state comes from a cluster that had failed over, its
     term belongs to a later generation, and the members must be that generation's founders."""
-    members = first_members(names)
+    members = initial_members(names)
     if not generation_of(term):
         return members
     return replace(members, layout=Layout(foundings=(Founding(term, names, index, index),)))
@@ -133,5 +133,5 @@ def _clear(data_dir: Path) -> None:
             path.unlink()
 
 
-def _bootstrap_id(plain: bytes, origin: bytes) -> bytes:
-    return hashlib.sha256(b"quorate planted\n" + plain + origin).digest()[:16]
+def _bootstrap_id(base_id: bytes, origin: bytes) -> bytes:
+    return hashlib.sha256(b"quorate planted\n" + base_id + origin).digest()[:16]

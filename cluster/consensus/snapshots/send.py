@@ -41,11 +41,11 @@ class SnapshotSender:
         self._size = storage.file_bytes(descriptor)
         self._chunk_bytes = chunk_bytes
         self._offset = 0
-        self._received = 0
-        self._asked = False
-        self._question_seq = -1  # The latest offset query, if no data was sent after it.
-        self._answered = False
-        self._answered_at = 0.0
+        self._acked_bytes = 0
+        self._has_queried = False
+        self._query_seq = -1  # The latest offset query, if no data was sent after it.
+        self._has_reply = False
+        self._replied_at = 0.0
         self._is_complete = False
         self.index = index
         # The follower rejected the complete file, or it is unreadable here.
@@ -72,15 +72,15 @@ class SnapshotSender:
     def is_installing(self) -> bool:
         """Return whether the follower has the whole file and is presumably installing it (C4). This
         expires soon after its last reply, so that a partitioned leader still steps down."""
-        return self._is_complete and now() - self._answered_at < INSTALL_GRACE_S
+        return self._is_complete and now() - self._replied_at < INSTALL_GRACE_S
 
     def pump(
         self, term: int, sequence: Sequence, *, heartbeat: bool, room: bool
     ) -> Iterator[tuple[SnapshotChunk, Blob]]:
         """Yield the messages to send now: first an offset query, then chunks within the window."""
         sent = False
-        if self._answered:
-            limit = self._received + CHUNKS_AHEAD * self._chunk_bytes
+        if self._has_reply:
+            limit = self._acked_bytes + CHUNKS_AHEAD * self._chunk_bytes
             while room and not self.is_suspect and self._offset < min(limit, self._size):
                 try:
                     data = self._storage.read_at(self._descriptor, self._chunk_bytes, self._offset)
@@ -91,23 +91,23 @@ class SnapshotSender:
                 self._offset += len(data)
                 sent = True
         if sent:
-            self._question_seq = -1
-        elif heartbeat or not self._asked:
-            self._asked = True
-            question = self._chunk(term, sequence, self._offset)
-            self._question_seq = question.seq
-            yield question, EMPTY
+            self._query_seq = -1
+        elif heartbeat or not self._has_queried:
+            self._has_queried = True
+            query = self._chunk(term, sequence, self._offset)
+            self._query_seq = query.seq
+            yield query, EMPTY
 
     def on_reply(self, message: SnapshotReply) -> None:
         if message.index != self.index or message.offset > self._size:
             return
         if self._is_complete and message.offset < self._size:
             self.is_suspect = True
-        if message.seq == self._question_seq or message.offset < self._received:
+        if message.seq == self._query_seq or message.offset < self._acked_bytes:
             # The reply covers everything sent before the query, or the receiver has restarted.
             self._offset = message.offset
-        self._answered, self._answered_at = True, now()
-        self._received = message.offset
+        self._has_reply, self._replied_at = True, now()
+        self._acked_bytes = message.offset
         self._is_complete = message.offset == self._size
 
     def _chunk(self, term: int, sequence: Sequence, offset: int) -> SnapshotChunk:

@@ -28,7 +28,9 @@ from .store import TEMPORARY, SnapshotStore
 logger = logging.getLogger("quorate.consensus.snapshotter")
 
 RETRY_AFTER_S = 10.0
-LEADER_SHARE = 1.5  # the leader waits longer, so that followers snapshot first and not all at once
+LEADER_INTERVAL_FACTOR = (
+    1.5  # the leader waits longer, so that followers snapshot first and not all at once
+)
 # A follower that needs a snapshot may delay compaction until the log is this many times as large as
 # it normally gets. That size grows with the snapshot, as does the time that a transfer takes.
 LOG_BYTES_FACTOR = 4
@@ -37,7 +39,9 @@ CHECK_INTERVAL_S = 1.0
 HISTORY_WAIT_S = 60.0
 # If compaction is blocked, the node refuses entries at this multiple of the size limit.
 STUCK_FACTOR = 8
-REPLAYED_SHARE = 8  # Unapplied entries may be at most 1/8 of those that a new snapshot would cover.
+APPLIED_RATIO_MIN = (
+    8  # Unapplied entries may be at most 1/8 of those that a new snapshot would cover.
+)
 
 
 class Snapshotter:
@@ -56,15 +60,15 @@ class Snapshotter:
         self._store = store
         self._disk = disk
         self._host = host
-        self._run_in_background = host.background_runner()
+        self._runner = host.background_runner()
         self._task: asyncio.Task[int] | None = None
-        self._examination: asyncio.Task[None] | None = None
+        self._verify_task: asyncio.Task[None] | None = None
         self._closing = False
         self._not_before = 0.0
         self._newest_bytes = 0
         self.newest: SnapshotFile | None = None
 
-    def remember(self, snapshot: SnapshotFile) -> None:
+    def record_newest(self, snapshot: SnapshotFile) -> None:
         if self.newest is not None and self.newest.index > snapshot.index:
             return  # a newer one was installed while this one was written
         self.newest = snapshot
@@ -77,7 +81,7 @@ class Snapshotter:
             return
         limit: float = self._interval_bytes()
         if self._core.engine.is_leader:
-            limit *= LEADER_SHARE
+            limit *= LEADER_INTERVAL_FACTOR
         if self._core.journal.grown_bytes >= limit and self._has_replayed():
             self._start()
 
@@ -91,9 +95,9 @@ class Snapshotter:
         in a replay covers little, so each restart would have more to replay."""
         core = self._core
         applied = core.engine.applied_index
-        before = self.newest.index if self.newest is not None else 1
-        waiting = core.journal.last_index - applied
-        return waiting * REPLAYED_SHARE <= applied - before
+        snapshot_index = self.newest.index if self.newest is not None else 1
+        unapplied = core.journal.last_index - applied
+        return unapplied * APPLIED_RATIO_MIN <= applied - snapshot_index
 
     async def take(self) -> int:
         """Take a snapshot, after any running one, and return its index. Raises SnapshotError."""
@@ -112,23 +116,23 @@ class Snapshotter:
 
     async def close(self) -> None:
         self.abort()
-        tasks = [task for task in (self._task, self._examination) if task is not None]
+        tasks = [task for task in (self._task, self._verify_task) if task is not None]
         if tasks:
             await asyncio.wait(tasks)
 
     def abort(self) -> None:
         self._closing = True
-        self._run_in_background.kill()
-        for task in (self._examination, self._task):
+        self._runner.kill()
+        for task in (self._verify_task, self._task):
             if task is not None:
                 task.cancel()
 
     def _start(self) -> asyncio.Task[int]:
-        self._task = asyncio.create_task(self._work())
-        self._task.add_done_callback(self._done)
+        self._task = asyncio.create_task(self._take_snapshot())
+        self._task.add_done_callback(self._on_snapshot_done)
         return self._task
 
-    def _done(self, task: asyncio.Task[int]) -> None:
+    def _on_snapshot_done(self, task: asyncio.Task[int]) -> None:
         self._task = None
         if task.cancelled():
             return
@@ -140,9 +144,9 @@ class Snapshotter:
             self._core.counters.snapshots_failed += 1
             logger.error("this node could take no snapshot: %s", error)
 
-    async def _work(self) -> int:
+    async def _take_snapshot(self) -> int:
         core = self._core
-        while core.applier.is_midway:  # noqa: ASYNC110  (for some turns of the loop)
+        while core.applier.is_mid_entry:  # noqa: ASYNC110  (for some turns of the loop)
             await asyncio.sleep(0)
         index = core.engine.applied_index
         term = core.journal.term_at(index)
@@ -153,36 +157,36 @@ class Snapshotter:
                 f"entry {index} is not in the log, so no snapshot can be taken at it"
             )
         self._check_space()
-        grown, core.journal.grown_bytes = core.journal.grown_bytes, 0
+        growth_bytes, core.journal.grown_bytes = core.journal.grown_bytes, 0
         temporary = self._store.folder / f"taking-{os.getpid()}{TEMPORARY}"
         try:
-            members = core.roster.at(index)
-            await self._encode(
+            members = core.member_tracker.at(index)
+            await self._run_child(
                 temporary,
-                lambda is_wanted: self._write(temporary, index, term, members, is_wanted),
+                lambda keep_going: self._write(temporary, index, term, members, keep_going),
             )
             # Wait before renaming, because a restart never replays entries before the newest
             # snapshot.
-            await self._history_is_safe(index)
+            await self._await_durable_history(index)
             snapshot = await self._host.offload(lambda: self._publish(temporary, index, term))
         except BaseException:
             # Otherwise the retry would wait for the same growth again.
-            core.journal.grown_bytes += grown
+            core.journal.grown_bytes += growth_bytes
             with contextlib.suppress(OSError):
                 self._store.storage.remove(temporary)  # The journal may need this space.
             raise
         core.counters.snapshots_taken += 1
-        self.remember(snapshot)
+        self.record_newest(snapshot)
         if not self._closing and not core.halted:
             self._compact()
         return index
 
-    async def _encode(self, path: Path, work: BackgroundWork) -> None:
+    async def _run_child(self, path: Path, work: BackgroundWork) -> None:
         """Fork before the state can change, and wait for the child while its file keeps growing."""
-        watch = asyncio.create_task(self._watch(path))
+        watch = asyncio.create_task(self._kill_if_hung(path))
         self._core.run_soon()  # The fork is slow, so continue in the next loop iteration.
         try:
-            await self._run_in_background.run(work)
+            await self._runner.run(work)
         except SnapshotError as error:
             if watch.done():
                 raise SnapshotError(
@@ -193,19 +197,19 @@ class Snapshotter:
         finally:
             watch.cancel()
 
-    async def _watch(self, path: Path) -> None:
+    async def _kill_if_hung(self, path: Path) -> None:
         """Kill the child if its file stops growing."""
         size, grown_at = -1, now()
         while now() - grown_at < HUNG_AFTER_S:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            before = size
+            previous_size = size
             with contextlib.suppress(OSError):
                 size = self._store.bytes_of(path)
-            if size != before:
+            if size != previous_size:
                 grown_at = now()
-        self._run_in_background.kill()
+        self._runner.kill()
 
-    async def _history_is_safe(self, index: int) -> None:
+    async def _await_durable_history(self, index: int) -> None:
         """Wait until the history is durable up to `index`. On failure the log is kept, and if it
         has grown too long, the node stops accepting entries."""
         core, config = self._core, self._core.config
@@ -225,25 +229,25 @@ class Snapshotter:
 
     # Damage found while running ------------------------------------------------------------
 
-    def suspect(self, index: int) -> None:
+    def verify_rejected(self, index: int) -> None:
         """Verify a snapshot that a follower rejected, and replace it if it is damaged."""
-        if self._examination is None and not self._closing:
-            self._examination = asyncio.create_task(self._examine(index))
-            self._examination.add_done_callback(self._on_examination_done)
+        if self._verify_task is None and not self._closing:
+            self._verify_task = asyncio.create_task(self._verify(index))
+            self._verify_task.add_done_callback(self._on_verify_done)
 
-    def _on_examination_done(self, task: asyncio.Task[None]) -> None:
-        self._examination = None
+    def _on_verify_done(self, task: asyncio.Task[None]) -> None:
+        self._verify_task = None
         if not task.cancelled() and task.exception() is not None:
             logger.error(
                 "a follower needs a snapshot, but this leader has no snapshot to send: %s",
                 task.exception(),
             )
 
-    async def _examine(self, index: int) -> None:
+    async def _verify(self, index: int) -> None:
         replicator, store = self._core.replicator, self._store
         damage = await self._host.offload(lambda: store.damage_of(index))
         if not damage:
-            replicator.trust(index)
+            replicator.clear_snapshot_suspicion(index)
             return
         self._core.counters.errors["rotten_snapshot"] += 1
         logger.error("this node's snapshot is damaged: %s; taking a new one", damage)
@@ -273,7 +277,7 @@ class Snapshotter:
         index: int,
         term: int,
         members: MemberList,
-        is_wanted: Callable[[], bool],
+        keep_going: Callable[[], bool],
     ) -> None:
         with contextlib.closing(BufferedWriter(self._store.storage, path)) as file:
             write_content(
@@ -283,7 +287,7 @@ class Snapshotter:
                 term=term,
                 members=members,
                 chunks=self._machine.snapshot(),
-                keep_going=is_wanted,
+                keep_going=keep_going,
             )
             file.finish()
 
@@ -298,18 +302,18 @@ class Snapshotter:
         core = self._core
         assert self.newest is not None
         journal, config = core.journal, core.config
-        keep = journal.trailing_index(
+        keep_from = journal.trailing_index(
             self.newest.index, config.trailing_entries, config.trailing_bytes
         )
         if not core.guards.on("c5_trailing_log"):
-            keep = self.newest.index
+            keep_from = self.newest.index
         if not core.guards.on("c5_keep_transfer"):
             core.replicator.drop_senders()
         limit = LOG_BYTES_FACTOR * max(self._interval_bytes(), config.trailing_bytes)
         needed = core.replicator.lowest_needed_index()
         if needed is not None and journal.log_bytes < limit:
-            keep = min(keep, needed)
-        journal.trim(keep)
-        kept = self._store.all()
-        if kept:
-            self._disk.delete_before(min(snapshot.index for snapshot in kept))
+            keep_from = min(keep_from, needed)
+        journal.trim(keep_from)
+        snapshots = self._store.all()
+        if snapshots:
+            self._disk.delete_before(min(snapshot.index for snapshot in snapshots))

@@ -24,7 +24,7 @@ from .file import (
     validate,
 )
 
-KEEP = 2
+SNAPSHOTS_KEPT = 2
 TEMPORARY = ".tmp"
 
 
@@ -36,7 +36,7 @@ class SnapshotStore:
         self.folder = folder
         self.cluster_id = cluster_id
         self.corrupt: set[int] = set()  # Indexes of snapshots found damaged; they are never sent.
-        self.past: LogArchive | None = None
+        self.archive: LogArchive | None = None
 
     def all(self) -> list[SnapshotFile]:
         """List the snapshots, newest first, without validating them."""
@@ -71,16 +71,17 @@ class SnapshotStore:
         path = self.folder / file_name(index, term)
         self.storage.rename(temporary, path)
         self.storage.sync_folder(self.folder)
-        for old in self.all()[KEEP:]:
-            if self.past is not None:
-                self.past.keep_snapshot(old.path)
+        for old in self.all()[SNAPSHOTS_KEPT:]:
+            if self.archive is not None:
+                self.archive.archive_snapshot(old.path)
             self.storage.remove(old.path)
         return SnapshotFile(path, index, term)
 
-    def free_bytes(self, wanted: int) -> int:
-        """Return the free disk space, after clearing the archive if less than `wanted` is free."""
+    def free_bytes(self, needed_bytes: int) -> int:
+        """Return the free disk space, after clearing the archive if less than `needed_bytes` is
+        free."""
         free = self.storage.free_bytes(self.folder)
-        if free < wanted and self.past is not None and self.past.clear():
+        if free < needed_bytes and self.archive is not None and self.archive.clear():
             free = self.storage.free_bytes(self.folder)
         return free
 

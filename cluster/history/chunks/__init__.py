@@ -1,8 +1,8 @@
 """The history's storage format and search indexes. A chunk is one columnar blob of many finished
 jobs from one band (a range of 4096 ids). Chunks are immutable, and their ids are never reused.
 
-`Chunk` is a decoded chunk, and `column_encodings` packs its columns. `Inserts` writes chunks inside
-the caller's transaction. `Merger` replaces small chunks of one band with a larger one.
+`Chunk` is a decoded chunk, and `column_encodings` packs its columns. `ChunkInserter` writes chunks
+inside the caller's transaction. `Merger` replaces small chunks of one band with a larger one.
 `WeightedRows` presents chunks for aggregation.
 
 Three indexes let a search skip chunks: signatures (`search_skip_hashes`), an inverted index over

@@ -38,7 +38,7 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
 
 
 NESTED = ("tags", "attempts", "uses")
-_PLACES = {name: place for place, name in enumerate(FIELDS)}
+_FIELD_POSITIONS = {name: place for place, name in enumerate(FIELDS)}
 _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in msgspec.structs.fields(FinishedJob)
 }
@@ -64,7 +64,9 @@ def pack(values: Values) -> list[Column | None]:
     for name in FIELDS:
         column = None
         if name in values:
-            pack_one = column_encodings.pack_rising if name == "job_id" else column_encodings.pack
+            pack_one = (
+                column_encodings.pack_ascending if name == "job_id" else column_encodings.pack
+            )
             column = pack_one(values[name])
             if isinstance(column, ConstantColumn) and column.value == _DEFAULTS[name]:
                 column = None
@@ -81,8 +83,8 @@ def compressed(encoded: bytes) -> tuple[int, bytes]:
         return COLUMNS, encoded
     middle = max(0, (len(encoded) - COMPRESSION_SAMPLE_BYTES) // 2)
     sample = encoded[middle : middle + COMPRESSION_SAMPLE_BYTES]
-    smaller = len(compress(sample, COMPRESSION_LEVEL))
-    if smaller > len(sample) * (1 - COMPRESSION_GAIN_MIN):
+    compressed_bytes = len(compress(sample, COMPRESSION_LEVEL))
+    if compressed_bytes > len(sample) * (1 - COMPRESSION_GAIN_MIN):
         return COLUMNS, encoded
     return COLUMNS_COMPRESSED, compress(encoded, COMPRESSION_LEVEL)
 
@@ -94,7 +96,7 @@ class Chunk:
         self._count = count
         self._packed = packed
         self._columns: dict[str, list[Any]] = {}
-        self._rows_made = 0
+        self._rows_built = 0
         self._all_columns: list[Sequence[Any]] = []  # all columns, once many rows are made
         self.has_all_fields = True  # False: a later release wrote fields that are left out here
         self.data_bytes = data_bytes
@@ -114,19 +116,21 @@ class Chunk:
         return cls(0, [PlainColumn([]) for _ in FIELDS])
 
     @classmethod
-    def decode(cls, form: int, blob: bytes) -> Self:
+    def decode(cls, format_code: int, blob: bytes) -> Self:
         """Decodes a stored blob. Raises zlib.error, MsgspecError or ValueError if it is damaged.
         Damage inside a column may show only in `check`."""
-        if form not in (COLUMNS, COLUMNS_COMPRESSED):
-            raise ValueError(f"a chunk of the job history has the unknown chunk format {form}")
-        data = decompress(blob) if form == COLUMNS_COMPRESSED else blob
+        if format_code not in (COLUMNS, COLUMNS_COMPRESSED):
+            raise ValueError(
+                f"a chunk of the job history has the unknown chunk format {format_code}"
+            )
+        data = decompress(blob) if format_code == COLUMNS_COMPRESSED else blob
         packed = _decode(data)
         # A later release may have more fields, an earlier one fewer.
-        given = [*packed.columns, *[None] * len(FIELDS)][: len(FIELDS)]
+        columns = [*packed.columns, *[None] * len(FIELDS)][: len(FIELDS)]
         for name in REQUIRED:
-            if given[_PLACES[name]] is None:
+            if columns[_FIELD_POSITIONS[name]] is None:
                 raise ValueError(f"the column {name} is missing from a chunk of the job history")
-        chunk = cls(packed.count, given, len(data))
+        chunk = cls(packed.count, columns, len(data))
         chunk.has_all_fields = len(packed.columns) <= len(FIELDS)
         chunk.column("job_id"), chunk.column("index")  # every reader needs these two
         return chunk
@@ -142,12 +146,14 @@ class Chunk:
         if found is None:
             found = self._columns[name] = self.uncached_column(name)
             if self.on_growth is not None:
-                self.on_growth(column_encodings.unpacked_bytes(self._packed[_PLACES[name]], found))
+                self.on_growth(
+                    column_encodings.unpacked_bytes(self._packed[_FIELD_POSITIONS[name]], found)
+                )
         return found
 
     def uncached_column(self, name: str) -> list[Any]:
         """Returns one field of all rows without caching it."""
-        packed = self._packed[_PLACES[name]]
+        packed = self._packed[_FIELD_POSITIONS[name]]
         if packed is None:
             return [_DEFAULTS[name]] * self._count
         return column_encodings.unpack(packed, self._count)
@@ -155,13 +161,13 @@ class Chunk:
     def run_ends(self, names: Iterable[str]) -> Sequence[int]:
         """Returns the end position of each run of rows in which these fields are constant."""
         return column_encodings.constant_run_ends(
-            [self._packed[_PLACES[name]] for name in names], self._count
+            [self._packed[_FIELD_POSITIONS[name]] for name in names], self._count
         )
 
-    def of_each(self, ends: Sequence[int], name: str) -> Sequence[Any]:
+    def value_per_run(self, ends: Sequence[int], name: str) -> Sequence[Any]:
         """Returns one value of a field for each run of consecutive rows, taken from the run's last
         row. `ends` are the runs' end positions, as from `run_ends`."""
-        packed = self._packed[_PLACES[name]]
+        packed = self._packed[_FIELD_POSITIONS[name]]
         if packed is None or isinstance(packed, ConstantColumn):
             return [_DEFAULTS[name] if packed is None else packed.value] * len(ends)
         found = self.uncached_column(name)
@@ -174,17 +180,17 @@ class Chunk:
             column_encodings.packed_bytes(each) for each in self._packed if each is not None
         )
         for name, values in self._columns.items():
-            size += column_encodings.unpacked_bytes(self._packed[_PLACES[name]], values)
+            size += column_encodings.unpacked_bytes(self._packed[_FIELD_POSITIONS[name]], values)
         return size
 
     def has(self, name: str) -> bool:
         """Returns whether any row has a non-default value in this field."""
-        return self._packed[_PLACES[name]] is not None
+        return self._packed[_FIELD_POSITIONS[name]] is not None
 
     def row(self, position: int) -> FinishedJob:
         """Builds the row at `position`. Raises MsgspecError if it is damaged."""
-        self._rows_made += 1
-        if self._rows_made > SINGLE_ROWS_MAX:
+        self._rows_built += 1
+        if self._rows_built > SINGLE_ROWS_MAX:
             self._all_columns = self._all_columns or [self.column(name) for name in FIELDS]
             return msgspec.convert([column[position] for column in self._all_columns], FinishedJob)
         values = [
@@ -214,8 +220,8 @@ class Chunk:
                 positions = [each for each in positions if values[each] == wanted]
         if query.queues is not None:
             queues = self.column("queue")
-            seen = {queue for queue in {*queues} if query.queues.have(queue)}
-            positions = [each for each in positions if queues[each] in seen]
+            matching_queues = {queue for queue in {*queues} if query.queues.includes(queue)}
+            positions = [each for each in positions if queues[each] in matching_queues]
         if query.tag is not None:
             tags = self.column("tags")
             positions = [each for each in positions if query.tag in tags[each]]
@@ -225,13 +231,13 @@ class Chunk:
         return positions
 
 
-def gathered(rows: Sequence[tuple[Chunk, int]]) -> Values:
+def gather_columns(rows: Sequence[tuple[Chunk, int]]) -> Values:
     """Collects (chunk, position) rows from several chunks into columns for `encode`."""
     values: Values = {}
     for name in FIELDS:
-        found = [each.column(name)[position] for each, position in rows]
+        column = [each.column(name)[position] for each, position in rows]
         # Nested values decode as lists. Packing needs hashable tuples.
-        values[name] = list(map(_frozen, found)) if name in NESTED else found
+        values[name] = list(map(_frozen, column)) if name in NESTED else column
     return values
 
 
@@ -240,8 +246,8 @@ def select_rows(rows: Chunk, positions: Sequence[int]) -> Values:
     values: Values = {}
     for name in filter(rows.has, FIELDS):
         column = rows.uncached_column(name)
-        found = [column[each] for each in positions]
-        values[name] = list(map(_frozen, found)) if name in NESTED else found
+        selected = [column[each] for each in positions]
+        values[name] = list(map(_frozen, selected)) if name in NESTED else selected
     return values
 
 
@@ -252,8 +258,8 @@ def merged(chunks: Sequence[Chunk]) -> Iterator[tuple[Values, int]]:
     present = [name for name in FIELDS if any(each.has(name) for each in chunks)]
     combined: Values = {}
     for name in present:
-        found = list(chain.from_iterable(each.uncached_column(name) for each in chunks))
-        combined[name] = list(map(_frozen, found)) if name in NESTED else found
+        column = list(chain.from_iterable(each.uncached_column(name) for each in chunks))
+        combined[name] = list(map(_frozen, column)) if name in NESTED else column
     for positions in _split_duplicates(ids):
         if len(positions) == len(ids) and all(map(lt, ids, ids[1:])):
             yield combined, len(ids)
@@ -267,12 +273,12 @@ def merged(chunks: Sequence[Chunk]) -> Iterator[tuple[Values, int]]:
 def _split_duplicates(ids: Sequence[int]) -> Iterator[list[int]]:
     """Splits the positions into as few lists as possible, each sorted by id and free of
     duplicates."""
-    left = sorted(range(len(ids)), key=ids.__getitem__)
-    while left:
-        later = [after for before, after in pairwise(left) if ids[before] == ids[after]]
-        again = set(later)
-        yield [each for each in left if each not in again]
-        left = later
+    remaining = sorted(range(len(ids)), key=ids.__getitem__)
+    while remaining:
+        duplicates = [after for before, after in pairwise(remaining) if ids[before] == ids[after]]
+        duplicate_set = set(duplicates)
+        yield [each for each in remaining if each not in duplicate_set]
+        remaining = duplicates
 
 
 def _frozen(value: Any) -> Any:

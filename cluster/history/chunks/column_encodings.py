@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 RUN_ROWS_MIN = 4  # minimum average run length; shorter runs take more space than offsets
-TABLE_VALUES_MAX = 256  # a dictionary index is one byte
+DICTIONARY_VALUES_MAX = 256  # a dictionary index is one byte
 SAMPLE_ROWS = 64  # rows sampled before an encoding is tried on all
-SIZED_VALUES = 32  # elements sampled to estimate a list's memory
+SIZE_SAMPLE_VALUES = 32  # elements sampled to estimate a list's memory
 
 # Numbers of one, two, four and eight bytes, in a byte order that does not depend on the machine.
 WIDTHS = ((1 << 8, "B"), (1 << 16, "H"), (1 << 32, "I"), (1 << 64, "Q"))
@@ -61,12 +61,12 @@ class OffsetColumn(Struct, array_like=True, tag=2, frozen=True, gc=False):
 
     def unpack(self, count: int) -> list[int]:
         low = self.low
-        return [low + above for above in struct.unpack(f"<{count}{self.width}", self.above)]
+        return [low + offset for offset in struct.unpack(f"<{count}{self.width}", self.above)]
 
     def at(self, position: int, count: int) -> int:
         size = len(self.above) // count
-        (above,) = struct.unpack_from(f"<{self.width}", self.above, position * size)
-        return self.low + int(above)
+        (offset,) = struct.unpack_from(f"<{self.width}", self.above, position * size)
+        return self.low + int(offset)
 
 
 class DeltaColumn(Struct, array_like=True, tag=3, frozen=True, gc=False):
@@ -109,7 +109,7 @@ class DictionaryColumn(Struct, array_like=True, tag=4, frozen=True, gc=False):
 
     def unpack(self, count: int) -> list[Any]:
         values = self.values
-        return [values[place] for place in self.places]
+        return [values[code] for code in self.places]
 
     def at(self, position: int, count: int) -> Any:
         return self.values[self.places[position]]
@@ -122,15 +122,15 @@ class BytesColumn(Struct, array_like=True, tag=5, frozen=True, gc=False):
     data: bytes
 
     def unpack(self, count: int) -> list[bytes | None]:
-        found: list[bytes | None] = []
+        values: list[bytes | None] = []
         start, data = 0, self.data
         for length in self.lengths.unpack(count):
             if length < 0:
-                found.append(None)
+                values.append(None)
                 continue
-            found.append(data[start : start + length])
+            values.append(data[start : start + length])
             start += length
-        return found
+        return values
 
     def at(self, position: int, count: int) -> bytes | None:
         lengths = self.lengths.unpack(count)
@@ -163,11 +163,11 @@ class Blobs(NamedTuple):
 
 
 class Repeated(list[Any]):
-    """Input for `pack`: values that each stand for the number of consecutive rows in `times`."""
+    """Input for `pack`: values that each stand for the number of consecutive rows in `counts`."""
 
-    def __init__(self, values: Iterable[Any], times: Sequence[int]) -> None:
+    def __init__(self, values: Iterable[Any], counts: Sequence[int]) -> None:
         super().__init__(values)
-        self.times = times
+        self.counts = counts
 
 
 def pack(values: Sequence[Any]) -> Column:
@@ -178,28 +178,28 @@ def pack(values: Sequence[Any]) -> Column:
             return ConstantColumn(first)
         if _has_low_cardinality(values.first(SAMPLE_ROWS)):
             return pack(values.first(count))
-        return BytesColumn(_lengths(values.lengths), values.data)
+        return BytesColumn(_lengths_column(values.lengths), values.data)
     first = values[0]
-    if _is_same(values):
+    if _is_constant(values):
         return ConstantColumn(first)
     if isinstance(values, Repeated):
         return _run_length_column(values) or pack(
-            [*chain.from_iterable(map(repeat, values, values.times))]
+            [*chain.from_iterable(map(repeat, values, values.counts))]
         )
     if type(first) is int:
-        return _runs(values) or _offset_column(values) or PlainColumn(list(values))
-    return _table(values) or _joined(values) or PlainColumn(list(values))
+        return _encode_runs(values) or _offset_column(values) or PlainColumn(list(values))
+    return _dictionary_column(values) or _bytes_column(values) or PlainColumn(list(values))
 
 
-def pack_rising(values: Sequence[int]) -> Column:
+def pack_ascending(values: Sequence[int]) -> Column:
     """Packs strictly ascending integers."""
     first, last = values[0], values[-1]
     if len(values) == 1:
         return ConstantColumn(first)
     if last - first == len(values) - 1:
         return DeltaColumn(first, ConstantColumn(1))
-    steps = list(map(sub, values[1:], values))
-    packed = ConstantColumn(steps[0]) if _is_same(steps) else _offset_column(steps)
+    deltas = list(map(sub, values[1:], values))
+    packed = ConstantColumn(deltas[0]) if _is_constant(deltas) else _offset_column(deltas)
     return DeltaColumn(first, packed) if packed is not None else PlainColumn(list(values))
 
 
@@ -233,7 +233,7 @@ def constant_run_ends(columns: Iterable[Column | None], count: int) -> Sequence[
 
 def packed_bytes(column: Column) -> int:
     """Estimates a packed column's memory use beyond the bytes that it was decoded from."""
-    return _bytes_of(column.values) if isinstance(column, PlainColumn) else 0
+    return _estimate_bytes(column.values) if isinstance(column, PlainColumn) else 0
 
 
 def unpacked_bytes(column: Column | None, values: list[Any]) -> int:
@@ -242,24 +242,24 @@ def unpacked_bytes(column: Column | None, values: list[Any]) -> int:
         return 0  # it is the same list
     if column is None or isinstance(column, ConstantColumn | RunLengthColumn | DictionaryColumn):
         return sys.getsizeof(values)
-    return _bytes_of(values)
+    return _estimate_bytes(values)
 
 
-def _bytes_of(value: Any) -> int:
+def _estimate_bytes(value: Any) -> int:
     """Estimates a value's memory use recursively, sampling long lists."""
     size = sys.getsizeof(value)
     if isinstance(value, list | tuple) and value:
-        sample = value[:: len(value) // SIZED_VALUES + 1]
-        size += sum(map(_bytes_of, sample)) * len(value) // len(sample)
+        sample = value[:: len(value) // SIZE_SAMPLE_VALUES + 1]
+        size += sum(map(_estimate_bytes, sample)) * len(value) // len(sample)
     return size
 
 
-def _is_same(values: Sequence[Any]) -> bool:
+def _is_constant(values: Sequence[Any]) -> bool:
     first = values[0]
     return bool(values[-1] == first) and values.count(first) == len(values)
 
 
-def _runs(values: Sequence[int]) -> RunLengthColumn | None:
+def _encode_runs(values: Sequence[int]) -> RunLengthColumn | None:
     if len(list(groupby(values[:SAMPLE_ROWS]))) > SAMPLE_ROWS // RUN_ROWS_MIN:
         return None
     runs = [(value, len(list(rows))) for value, rows in groupby(values)]
@@ -274,13 +274,13 @@ def _run_length_column(values: Repeated) -> RunLengthColumn | None:
     if type(values[0]) is not int:
         return None
     runs = RunLengthColumn([], [])
-    for value, times in zip(values, values.times, strict=True):
+    for value, count in zip(values, values.counts, strict=True):
         if runs.values and value == runs.values[-1]:
-            runs.rows[-1] += times
+            runs.rows[-1] += count
         else:
             runs.values.append(value)
-            runs.rows.append(times)
-    runs_max = min(SAMPLE_ROWS, sum(values.times)) // RUN_ROWS_MIN
+            runs.rows.append(count)
+    runs_max = min(SAMPLE_ROWS, sum(values.counts)) // RUN_ROWS_MIN
     return runs if len(runs.rows) <= runs_max else None
 
 
@@ -289,18 +289,18 @@ def _offset_column(values: Sequence[int]) -> OffsetColumn | None:
     span = max(values) - low
     for bound, width in WIDTHS:
         if span < bound:
-            above = [value - low for value in values]
-            return OffsetColumn(low, width, struct.pack(f"<{len(above)}{width}", *above))
+            offsets = [value - low for value in values]
+            return OffsetColumn(low, width, struct.pack(f"<{len(offsets)}{width}", *offsets))
     return None
 
 
-def _table(values: Sequence[Any]) -> DictionaryColumn | None:
+def _dictionary_column(values: Sequence[Any]) -> DictionaryColumn | None:
     if not _has_low_cardinality(values[:SAMPLE_ROWS]):
         return None
-    places = {value: place for place, value in enumerate(dict.fromkeys(values))}
-    if len(places) > min(TABLE_VALUES_MAX, len(values) // 2):
+    codes = {value: code for code, value in enumerate(dict.fromkeys(values))}
+    if len(codes) > min(DICTIONARY_VALUES_MAX, len(values) // 2):
         return None
-    return DictionaryColumn(list(places), bytes(map(places.__getitem__, values)))
+    return DictionaryColumn(list(codes), bytes(map(codes.__getitem__, values)))
 
 
 def _has_low_cardinality(sample: Sequence[Any]) -> bool:
@@ -308,18 +308,18 @@ def _has_low_cardinality(sample: Sequence[Any]) -> bool:
     return len(set(sample)) <= SAMPLE_ROWS // 4
 
 
-def _joined(values: Sequence[Any]) -> BytesColumn | None:
+def _bytes_column(values: Sequence[Any]) -> BytesColumn | None:
     if not isinstance(values[0], bytes | None):
         return None
-    given = [value for value in values if value is not None]
-    if len(given) == len(values):
+    present = [value for value in values if value is not None]
+    if len(present) == len(values):
         lengths = [*map(len, values)]
     else:
         lengths = [-1 if value is None else len(value) for value in values]
-    return BytesColumn(_lengths(lengths), b"".join(given))
+    return BytesColumn(_lengths_column(lengths), b"".join(present))
 
 
-def _lengths(lengths: Sequence[int]) -> ConstantColumn | OffsetColumn:
-    packed = ConstantColumn(lengths[0]) if _is_same(lengths) else _offset_column(lengths)
+def _lengths_column(lengths: Sequence[int]) -> ConstantColumn | OffsetColumn:
+    packed = ConstantColumn(lengths[0]) if _is_constant(lengths) else _offset_column(lengths)
     assert packed is not None, "no value is that long"
     return packed

@@ -13,7 +13,7 @@ from cluster.history import schedule_runs
 from cluster.history.chunks import chunk_codec, metadata_search_index, search_skip_hashes
 from cluster.history.chunks.chunk_codec import FIELDS, Chunk, Values
 from cluster.history.chunks.column_encodings import Column
-from cluster.history.chunks.weighted_rows_for_aggregation import RARE, SUMMED
+from cluster.history.chunks.weighted_rows_for_aggregation import AGGREGATED_FIELDS, RARE_FIELDS
 from cluster.history.job_rows_to_records import FinishedBatch
 
 BAND_BITS = 12
@@ -24,98 +24,98 @@ STATUS_BITS = {"completed": 1, "failed": 2, "cancelled": 4, "skipped": 8}
 OTHER_STATUS_BIT = 16
 
 
-class Inserts:
+class ChunkInserter:
     """Inserts the chunks of one transaction. Call `done` before the commit."""
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
-        self.fresh: dict[int, Chunk] = {}
+        self.recent_chunks: dict[int, Chunk] = {}
         self._span_max = 0
-        (self._chunk_last,) = db.execute(
+        (self._last_chunk_id,) = db.execute(
             "SELECT max(chunk_last, (SELECT ifnull(max(id), 0) FROM chunk)) FROM progress"
         ).fetchone()
 
-    def ended(self, ended: FinishedBatch, start: int, stop: int) -> None:
+    def ended(self, batch: FinishedBatch, start: int, stop: int) -> None:
         """Encodes and inserts the jobs from `start` to `stop`, which must be in one band."""
-        values = ended.values(start, stop)
+        values = batch.values(start, stop)
         packed = chunk_codec.pack(values)
         encoded = chunk_codec.encode_packed(packed, stop - start)
         if len(encoded) > CHUNK_BYTES_MAX and stop - start > 1:
             middle = (start + stop) // 2
-            self.ended(ended, start, middle)
-            self.ended(ended, middle, stop)
+            self.ended(batch, start, middle)
+            self.ended(batch, middle, stop)
             return
         self._insert(values, *chunk_codec.compressed(encoded))
-        if (found := of_sums(packed, stop - start)) is not None:
-            self.fresh[self._chunk_last] = found
+        if (reduced := reduce_for_totals(packed, stop - start)) is not None:
+            self.recent_chunks[self._last_chunk_id] = reduced
 
-    def chunk(self, rows: Chunk, form: int, blob: bytes) -> None:
-        """Inserts an already encoded chunk. `rows` is its decoded content."""
+    def insert_encoded(self, chunk: Chunk, format_code: int, blob: bytes) -> None:
+        """Inserts an already encoded chunk. `chunk` is its decoded content."""
         names = ("job_id", "index", "finished_ms", "status", "queue", "name", "tags")
-        values: Values = {name: rows.column(name) for name in names}
-        if rows.has("notes"):
-            values["notes"] = rows.column("notes")
-        self._insert(values, form, blob)
-        schedules = rows.column("schedule_id")
+        values: Values = {name: chunk.column(name) for name in names}
+        if chunk.has("notes"):
+            values["notes"] = chunk.column("notes")
+        self._insert(values, format_code, blob)
+        schedules = chunk.column("schedule_id")
         if any(schedules):
             runs = zip(
-                rows.ids, schedules, rows.column("nominal_ms"), rows.column("finished_ms"),
+                chunk.ids, schedules, chunk.column("nominal_ms"), chunk.column("finished_ms"),
                 strict=True,
             )  # fmt: skip
             schedule_runs.write(self._db, [run for run in runs if run[1]], ())
 
-    def merged(self, values: Values, form: int, blob: bytes) -> None:
+    def insert_merged(self, values: Values, format_code: int, blob: bytes) -> None:
         """Inserts a chunk of existing rows, which are already in the schedule index and the
         totals."""
         values = _with_defaults(values)
-        self._insert(values, form, blob)
-        self._db.execute("INSERT INTO counted VALUES (?)", (self._chunk_last,))
+        self._insert(values, format_code, blob)
+        self._db.execute("INSERT INTO counted VALUES (?)", (self._last_chunk_id,))
         count = len(values["job_id"])
         columns = (values[name] for name in ("status", "queue", "name", "tags"))
         signature = search_skip_hashes.of(
             *(each if len(each) == count else [*each] * count for each in columns)
         )
         if signature is not None:
-            search_skip_hashes.write(self._db, [(self._chunk_last, signature)])
+            search_skip_hashes.write(self._db, [(self._last_chunk_id, signature)])
 
-    def reinsert(self, values: Values, form: int, blob: bytes, *, is_counted: bool) -> None:
+    def reinsert(self, values: Values, format_code: int, blob: bytes, *, is_counted: bool) -> None:
         """Inserts the remaining rows of a chunk that this transaction deleted."""
         if is_counted:
-            self.merged(values, form, blob)
+            self.insert_merged(values, format_code, blob)
         else:
-            self._insert(_with_defaults(values), form, blob)
+            self._insert(_with_defaults(values), format_code, blob)
 
     def done(self, index_last: int = 0, complete_to: int | None = None) -> None:
         """Updates the `progress` table for the inserted chunks."""
-        reached, numbers = "", [self._chunk_last, self._span_max]
+        extra_sql, arguments = "", [self._last_chunk_id, self._span_max]
         if complete_to is not None:
-            reached = (
+            extra_sql = (
                 ", index_last = max(index_last, ?), index_known = max(index_last, ?),"
                 " complete_to = max(complete_to, ?)"
             )
-            numbers += [index_last, index_last, complete_to]
+            arguments += [index_last, index_last, complete_to]
         self._db.execute(
-            f"UPDATE progress SET chunk_last = ?, span_max = max(span_max, ?){reached}", numbers
+            f"UPDATE progress SET chunk_last = ?, span_max = max(span_max, ?){extra_sql}", arguments
         )
 
-    def _insert(self, values: Values, form: int, blob: bytes) -> None:
+    def _insert(self, values: Values, format_code: int, blob: bytes) -> None:
         ids, indexes = values["job_id"], values["index"]
         first_index, last_index = min(indexes), max(indexes)
-        self._chunk_last += 1
+        self._last_chunk_id += 1
         self._span_max = max(self._span_max, last_index - first_index)
         self._db.execute(
             "INSERT INTO chunk (id, band, first_id, last_id, finished_ms, statuses, labels, rows,"
             " form, first_index, last_index, jobs, sum)"
             " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
-                self._chunk_last,
+                self._last_chunk_id,
                 ids[0] >> BAND_BITS,
                 ids[0],
                 ids[-1],
                 max(values["finished_ms"]),
                 *_summary(values),
                 blob,
-                form,
+                format_code,
                 first_index,
                 last_index,
                 len(ids),
@@ -123,7 +123,7 @@ class Inserts:
             ),
         )
         if "notes" in values:
-            metadata_search_index.write(self._db, self._chunk_last, values["notes"])
+            metadata_search_index.write(self._db, self._last_chunk_id, values["notes"])
 
 
 def _with_defaults(values: Values) -> Values:
@@ -150,22 +150,25 @@ def _summary(values: Values) -> tuple[int, str | None]:
 #
 # Only the needed columns of homogeneous chunks are kept, which takes little memory.
 
-CHUNKS_MAX = 2_048
-STRETCHES_MAX = 64
+RECENT_CHUNKS_MAX = 2_048
+RUNS_MAX = 64
 
-_RARE = [FIELDS.index(name) for name in RARE]
+_RARE_POSITIONS = [FIELDS.index(name) for name in RARE_FIELDS]
 
 
-def of_sums(packed: list[Column | None], count: int) -> Chunk | None:
+def reduce_for_totals(packed: list[Column | None], count: int) -> Chunk | None:
     """Returns a reduced copy of a chunk with only the columns that the hourly and daily totals
     need, to keep in memory until it is aggregated. Returns None if its rows vary too much or use
     rare fields."""
     packed = [*packed, *[None] * (len(FIELDS) - len(packed))]
-    if any(packed[place] is not None for place in _RARE):
+    if any(packed[position] is not None for position in _RARE_POSITIONS):
         return None
-    needed = [each if name in SUMMED else None for name, each in zip(FIELDS, packed, strict=True)]
-    found = Chunk(count, needed)
-    return found if len(found.run_ends(SUMMED)) <= STRETCHES_MAX else None
+    needed = [
+        each if name in AGGREGATED_FIELDS else None
+        for name, each in zip(FIELDS, packed, strict=True)
+    ]
+    reduced = Chunk(count, needed)
+    return reduced if len(reduced.run_ends(AGGREGATED_FIELDS)) <= RUNS_MAX else None
 
 
 class RecentChunks:
@@ -182,7 +185,7 @@ class RecentChunks:
         """Adds chunks after their transaction has committed, evicting the oldest beyond the
         limit."""
         self._chunks |= written
-        for oldest in [*self._chunks][:-CHUNKS_MAX]:
+        for oldest in [*self._chunks][:-RECENT_CHUNKS_MAX]:
             self._chunks.pop(oldest, None)
 
     def take(self, chunk_id: int) -> Chunk | None:

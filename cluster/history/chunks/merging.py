@@ -25,7 +25,7 @@ import msgspec
 from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks import chunk_codec, inverted_index
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.history.chunks.inserts import Inserts
+from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.schema import transaction
 from cluster.history.sqlite_store import Store
 
@@ -33,7 +33,7 @@ SMALL_ROWS = 512  # chunks with this many rows are not merged
 SMALL_BYTES = 64 << 10  # nor are chunks with a blob this large
 MERGED_ROWS_MAX = 1024
 MERGED_BYTES_MAX = 1 << 20  # uncompressed; checked after reading each chunk
-READ_CHUNKS = 64  # in one step: about a millisecond of work
+CHUNKS_PER_STEP = 64  # in one step: about a millisecond of work
 STRETCH_ROWS = 32_768  # the most jobs that a node must scan to answer one request from a peer
 SPAN_MS_MAX = 6 * 3_600_000
 INDEX_MAX = (1 << 63) - 1
@@ -49,16 +49,16 @@ class MergePass(NamedTuple):
 
 
 FIRST = MergePass("merged_to", 512, 4)
-SECOND = MergePass("packed_to", STRETCH_ROWS, 2)
+SECOND_PASS = MergePass("packed_to", STRETCH_ROWS, 2)
 
 
-class Outline(NamedTuple):
+class MergeCandidate(NamedTuple):
     first_id: int
     chunk_id: int
     jobs: int
 
 
-Gathered = list[tuple[int, Chunk]]  # with their chunk ids
+LoadedChunks = list[tuple[int, Chunk]]  # with their chunk ids
 
 
 class Merger:
@@ -73,95 +73,105 @@ class Merger:
         # a pass measures from the last finish time in a range's first chunk
         self._span_ms = span_ms // 2
         self._totals = hourly_and_daily_totals.TotalsAggregator(
-            reader.db, reader.chunk, writer.fresh.take
+            reader.db, reader.chunk, writer.recent_chunks.take
         )
         self.chunks_merged = 0
 
     def steps(self) -> Iterator[None]:
         """Yields after each step until no work is left. May raise HistoryError and
         sqlite3.Error."""
-        yield from self._count()
-        yield from self._post()
-        for each in (FIRST, SECOND):
-            while log_range := self._next_range(each):
+        yield from self._update_totals()
+        yield from self._update_index()
+        for merge_pass in (FIRST, SECOND_PASS):
+            while log_range := self._next_range(merge_pass):
                 yield
-                yield from self._count()  # count the chunks before merging replaces them
-                for group in self._groups(each, *log_range):
+                yield from self._update_totals()  # count the chunks before merging replaces them
+                for group in self._groups(merge_pass, *log_range):
                     yield from self._merge(group)
                 with self._writer.lock, transaction(self._writer.db):
-                    self._writer.db.execute(f"UPDATE progress SET {each.column} = ?", log_range[1:])
+                    self._writer.db.execute(
+                        f"UPDATE progress SET {merge_pass.column} = ?", log_range[1:]
+                    )
 
-    def _count(self) -> Iterator[None]:
-        for found in self._totals.steps():
-            if found is not None:
+    def _update_totals(self) -> Iterator[None]:
+        for batch in self._totals.steps():
+            if batch is not None:
                 with self._writer.lock, transaction(self._writer.db):
-                    hourly_and_daily_totals.write_totals(self._writer.db, *found)
+                    hourly_and_daily_totals.write_totals(self._writer.db, *batch)
             yield
 
-    def _post(self) -> Iterator[None]:
-        while found := inverted_index.unposted(self._reader.db):
+    def _update_index(self) -> Iterator[None]:
+        while postings := inverted_index.pending_postings(self._reader.db):
             with self._writer.lock, transaction(self._writer.db):
-                inverted_index.post(self._writer.db, *found)
+                inverted_index.write_postings(self._writer.db, *postings)
             yield
 
-    def _next_range(self, which: MergePass) -> tuple[int, int] | None:
+    def _next_range(self, merge_pass: MergePass) -> tuple[int, int] | None:
         """Returns the next log range (after, last) that is large or old enough to merge, if any."""
         db = self._reader.db
-        merged_to, after = db.execute(f"SELECT merged_to, {which.column} FROM progress").fetchone()
-        last = merged_to if which is SECOND else INDEX_MAX
-        counted = (
+        merged_to, after = db.execute(
+            f"SELECT merged_to, {merge_pass.column} FROM progress"
+        ).fetchone()
+        last = merged_to if merge_pass is SECOND_PASS else INDEX_MAX
+        window_sql = (
             "(SELECT last_index, finished_ms, sum(jobs) OVER before AS jobs,"
             " row_number() OVER before AS chunks, first_value(finished_ms) OVER before AS first_ms"
             " FROM (SELECT last_index, finished_ms, jobs FROM chunk"
             " WHERE last_index > ? AND last_index <= ? ORDER BY last_index LIMIT ?)"
             " WINDOW before AS (ORDER BY last_index ROWS UNBOUNDED PRECEDING))"
         )
-        arguments = (after, last, which.chunks_max)
-        full, late = db.execute(
+        arguments = (after, last, merge_pass.chunks_max)
+        end_index, too_late_index = db.execute(
             "SELECT min(CASE WHEN jobs >= ? OR chunks >= ? THEN last_index END),"
-            f" min(CASE WHEN finished_ms > first_ms + ? THEN last_index END) FROM {counted}",
-            (STRETCH_ROWS, which.chunks_max, self._span_ms, *arguments),
+            f" min(CASE WHEN finished_ms > first_ms + ? THEN last_index END) FROM {window_sql}",
+            (STRETCH_ROWS, merge_pass.chunks_max, self._span_ms, *arguments),
         ).fetchone()
-        if late is not None and (full is None or late <= full):
-            (before,) = db.execute(
+        if too_late_index is not None and (end_index is None or too_late_index <= end_index):
+            (previous_index,) = db.execute(
                 "SELECT max(last_index) FROM chunk WHERE last_index > ? AND last_index < ?",
-                (after, late),
+                (after, too_late_index),
             ).fetchone()
-            full = late if before is None else before
-        return None if full is None else (after, full)
+            end_index = too_late_index if previous_index is None else previous_index
+        return None if end_index is None else (after, end_index)
 
-    def _groups(self, which: MergePass, after: int, last: int) -> list[list[Outline]]:
+    def _groups(self, merge_pass: MergePass, after: int, last: int) -> list[list[MergeCandidate]]:
         """Returns the small chunks in a log range, grouped by band, for bands with enough of
         them."""
-        found = self._reader.db.execute(
+        rows = self._reader.db.execute(
             "SELECT group_concat(first_id || ' ' || id || ' ' || jobs)"
             " FROM chunk INDEXED BY chunk_place"
             " WHERE last_index > ? AND last_index <= ? AND jobs < ? AND length(rows) < ?"
             " GROUP BY band HAVING count(*) >= ?",
-            (after, last, SMALL_ROWS, SMALL_BYTES, which.group_min),
+            (after, last, SMALL_ROWS, SMALL_BYTES, merge_pass.group_min),
         ).fetchall()
-        return [sorted(Outline(*map(int, each.split())) for each in t.split(",")) for (t,) in found]
+        return [
+            sorted(MergeCandidate(*map(int, each.split())) for each in group_text.split(","))
+            for (group_text,) in rows
+        ]
 
-    def _merge(self, outlines: Sequence[Outline]) -> Iterator[None]:
+    def _merge(self, candidates: Sequence[MergeCandidate]) -> Iterator[None]:
         """Merges chunks of one band into as few as the size limits allow."""
-        gathered: Gathered = []
+        loaded: LoadedChunks = []
         rows = size_bytes = 0
-        for start in range(0, len(outlines), READ_CHUNKS):
-            part = outlines[start : start + READ_CHUNKS]
-            blobs = self._read([each.chunk_id for each in part])
-            for _, chunk_id, jobs in part:
-                read = _decoded(*blobs[chunk_id]) if chunk_id in blobs else None
-                if read is None:
+        for start in range(0, len(candidates), CHUNKS_PER_STEP):
+            batch = candidates[start : start + CHUNKS_PER_STEP]
+            blobs = self._read([each.chunk_id for each in batch])
+            for _, chunk_id, jobs in batch:
+                chunk = _try_decode(*blobs[chunk_id]) if chunk_id in blobs else None
+                if chunk is None:
                     continue
-                if rows + jobs > MERGED_ROWS_MAX or size_bytes + read.data_bytes > MERGED_BYTES_MAX:
-                    self._replace(gathered)
+                if (
+                    rows + jobs > MERGED_ROWS_MAX
+                    or size_bytes + chunk.data_bytes > MERGED_BYTES_MAX
+                ):
+                    self._replace(loaded)
                     yield
-                    gathered, rows, size_bytes = [], 0, 0
-                gathered.append((chunk_id, read))
+                    loaded, rows, size_bytes = [], 0, 0
+                loaded.append((chunk_id, chunk))
                 rows += jobs
-                size_bytes += read.data_bytes
+                size_bytes += chunk.data_bytes
             yield
-        self._replace(gathered)
+        self._replace(loaded)
         yield
 
     def _read(self, chunk_ids: Sequence[int]) -> dict[int, tuple[int, bytes]]:
@@ -172,19 +182,19 @@ class Merger:
             " WHERE id IN (SELECT value FROM json_each(?))",
             (json.dumps(chunk_ids),),
         ).fetchone()
-        found = {}
+        blobs = {}
         for each in text.split(",") if text else ():
-            chunk_id, form, expected, digits = each.split(" ")
-            blob = bytes.fromhex(digits)
-            if zlib.crc32(blob) == int(expected):
-                found[int(chunk_id)] = (int(form), blob)
-        return found
+            chunk_id, format_code, checksum, blob_hex = each.split(" ")
+            blob = bytes.fromhex(blob_hex)
+            if zlib.crc32(blob) == int(checksum):
+                blobs[int(chunk_id)] = (int(format_code), blob)
+        return blobs
 
-    def _replace(self, old: Gathered) -> None:
+    def _replace(self, old: LoadedChunks) -> None:
         """Replaces several chunks with one, or with more if a job id occurs repeatedly."""
         if len(old) < 2:
             return
-        merged_columns = list(chunk_codec.merged([read for _, read in old]))
+        merged_columns = list(chunk_codec.merged([chunk for _, chunk in old]))
         if len(merged_columns) >= len(old):
             return
         new = [
@@ -194,14 +204,14 @@ class Merger:
         chunk_ids = json.dumps([chunk_id for chunk_id, _ in old])
         db = self._writer.db
         with suppress(_ChangedError), self._writer.lock, transaction(db):
-            inserts = Inserts(db)  # read the highest chunk id before deleting
-            gone = db.execute(
+            inserts = ChunkInserter(db)  # read the highest chunk id before deleting
+            deleted = db.execute(
                 "DELETE FROM chunk WHERE id IN (SELECT value FROM json_each(?))", (chunk_ids,)
             )
-            if gone.rowcount != len(old):
+            if deleted.rowcount != len(old):
                 raise _ChangedError
-            for values, form, blob in new:
-                inserts.merged(values, form, blob)
+            for values, format_code, blob in new:
+                inserts.insert_merged(values, format_code, blob)
             inserts.done()
             self.chunks_merged += len(old)
 
@@ -210,13 +220,13 @@ class _ChangedError(Exception):
     """A chunk has been pruned or set aside since it was read."""
 
 
-def _decoded(form: int, blob: bytes) -> Chunk | None:
+def _try_decode(format_code: int, blob: bytes) -> Chunk | None:
     """Decodes a chunk. Returns None if it is damaged or has fields from a later release."""
     try:
-        read = Chunk.decode(form, blob)
+        chunk = Chunk.decode(format_code, blob)
     except (zlib.error, msgspec.MsgspecError, ValueError):
         return None
-    return read if read.has_all_fields else None
+    return chunk if chunk.has_all_fields else None
 
 
 def restart_passes(db: sqlite3.Connection) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 from cluster.machine.jobs.description_and_metadata import Search, terms_of
 
-SIZE = 3
+HASH_BYTES = 3
 BYTES_MAX = 64 << 10  # a chunk with more terms stores NULL and is always read
 
 # The trigger deletes the index row, so code that deletes chunks need not know this table.
@@ -28,20 +28,20 @@ def write(db: sqlite3.Connection, chunk_id: int, notes: Iterable[bytes]) -> None
     """Indexes the notes of a chunk's jobs in the open transaction."""
     texts = {*notes} - {b""}
     if texts:
-        terms = sorted({*map(_bytes_of, terms_of(texts))})
-        hashes = b"".join(terms) if len(terms) * SIZE <= BYTES_MAX else None
+        terms = sorted({*map(_hash_term, terms_of(texts))})
+        hashes = b"".join(terms) if len(terms) * HASH_BYTES <= BYTES_MAX else None
         db.execute("INSERT INTO noted VALUES (?, ?)", (chunk_id, hashes))
 
 
-def condition(wanted: Search) -> tuple[str, list[bytes]]:
+def condition(search: Search) -> tuple[str, list[bytes]]:
     """Returns a SQL condition, with its arguments, for chunks that may have matching notes."""
-    terms = [_bytes_of(term) for term in wanted.terms]
-    fits = " AND ".join(["1", *["instr(noted.said, ?) > 0"] * len(terms)])
+    terms = [_hash_term(term) for term in search.terms]
+    match_sql = " AND ".join(["1", *["instr(noted.said, ?) > 0"] * len(terms)])
     return (
         "EXISTS (SELECT 1 FROM noted WHERE noted.id = chunk.id"
-        f" AND (noted.said IS NULL OR ({fits})))"
+        f" AND (noted.said IS NULL OR ({match_sql})))"
     ), terms
 
 
-def _bytes_of(term: str) -> bytes:
-    return zlib.crc32(term.encode()).to_bytes(4, "big")[:SIZE]
+def _hash_term(term: str) -> bytes:
+    return zlib.crc32(term.encode()).to_bytes(4, "big")[:HASH_BYTES]

@@ -19,8 +19,8 @@ from typing import Any
 
 from cluster.history.record_types import Query
 
-USUAL = "completed"  # this status is hashed alone, never in combinations
-SIZE = 3
+COMMON_STATUS = "completed"  # this status is hashed alone, never in combinations
+HASH_BYTES = 3
 BYTES_MAX = 4096  # a chunk that needs more gets no signature
 
 # The trigger keeps the table consistent even under releases that do not know it.
@@ -38,23 +38,25 @@ def of(
 ) -> bytes | None:
     """Returns the signature of the jobs with these columns, or None if it would be too large."""
     terms: set[Term] = {(status, "", "", "") for status in {*statuses}}
-    for status, queue, name, own in set(
+    for status, queue, name, job_tags in set(
         zip(statuses, queues, names, map(tuple, tags), strict=True)
     ):
-        for its in ("",) if status == USUAL else ("", status):
-            terms.add((its, "", name, ""))
-            terms.update((its, *each) for each in product(("", queue), ("",), ("", *own)))
-        if len(terms) > BYTES_MAX // SIZE:
+        for term_status in ("",) if status == COMMON_STATUS else ("", status):
+            terms.add((term_status, "", name, ""))
+            terms.update(
+                (term_status, *each) for each in product(("", queue), ("",), ("", *job_tags))
+            )
+        if len(terms) > BYTES_MAX // HASH_BYTES:
             return None
-    return b"".join(map(bytes_of, terms))
+    return b"".join(map(hash_term, terms))
 
 
 def required_hashes(query: Query) -> list[bytes]:
     """Returns the hashes that a chunk's signature must contain for the chunk to match."""
-    status = "" if query.status in (None, USUAL) else query.status or ""
+    status = "" if query.status in (None, COMMON_STATUS) else query.status or ""
     terms: set[Term] = {(status, query.queue or "", "", query.tag or "")}
     terms |= {(status, "", query.name or "", ""), (query.status or "", "", "", "")}
-    return [bytes_of(each) for each in sorted(terms) if any(each)]
+    return [hash_term(each) for each in sorted(terms) if any(each)]
 
 
 def write(db: sqlite3.Connection, signatures: Iterable[tuple[int, bytes]]) -> None:
@@ -64,5 +66,5 @@ def write(db: sqlite3.Connection, signatures: Iterable[tuple[int, bytes]]) -> No
     )
 
 
-def bytes_of(terms: Term) -> bytes:
-    return zlib.crc32("\n".join(terms).encode()).to_bytes(4, "big")[:SIZE]
+def hash_term(term: Term) -> bytes:
+    return zlib.crc32("\n".join(term).encode()).to_bytes(4, "big")[:HASH_BYTES]

@@ -13,7 +13,7 @@ import msgspec
 
 from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.history.chunks.inserts import Inserts
+from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.schema import transaction
 from cluster.history.sqlite_store import Store
 from cluster.history.transfer.send_and_receive_thread import insert_new
@@ -28,60 +28,62 @@ class Copy(msgspec.Struct, array_like=True, frozen=True):
     def rows(self) -> Chunk:
         """Decodes and checks the chunk. Raises zlib.error, MsgspecError or ValueError if
         damaged."""
-        rows = Chunk.decode(self.form, self.blob)
-        rows.check()
-        return rows
+        chunk = Chunk.decode(self.form, self.blob)
+        chunk.check()
+        return chunk
 
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_copy = msgspec.msgpack.Decoder(Copy).decode
 
 
-def copies(store: Store, after: int, index: int) -> tuple[int | None, list[bytes]]:
+def read_copies(store: Store, after: int, index: int) -> tuple[int | None, list[bytes]]:
     """Returns a cursor (None at the end) and the next encoded chunks after chunk id `after`. Omits
     jobs that finished after log entry `index`. Raises HistoryError."""
-    found, size = list[bytes](), 0
+    encoded, size = list[bytes](), 0
     with store.read_transaction():
         chunks = store.db.execute(
             "SELECT id, form, rows, sum, last_index FROM chunk WHERE id > ? ORDER BY id", (after,)
         )
-        for chunk_id, form, blob, expected, last_index in chunks:
-            copy: Copy | None = Copy(form, blob)
-            is_damaged = zlib.crc32(blob) != expected
+        for chunk_id, format_code, blob, checksum, last_index in chunks:
+            copy: Copy | None = Copy(format_code, blob)
+            is_damaged = zlib.crc32(blob) != checksum
             if is_damaged or last_index > index:
                 if is_damaged:
                     store.forget()  # bypass the cache, so that the read below raises
-                rows = store.chunk(chunk_id)
-                copy = _part(rows, [at for at, i in enumerate(rows.indexes) if i <= index])
+                chunk = store.chunk(chunk_id)
+                copy = _copy_of_rows(
+                    chunk, [position for position, i in enumerate(chunk.indexes) if i <= index]
+                )
             if copy is not None:
-                found.append(_encode(copy))
+                encoded.append(_encode(copy))
                 size += len(copy.blob)
             if size >= BYTES_MAX:
-                return chunk_id, found
-    return None, found
+                return chunk_id, encoded
+    return None, encoded
 
 
-def take_copy(store: Store, copy: Copy, rows: Chunk, wanted: Sequence[int]) -> int:
-    """Writes the rows at the positions `wanted` that the file does not have yet, and returns their
-    number. Raises HistoryError."""
-    if len(wanted) < len(rows.ids):
-        part = _part(rows, wanted)
+def store_copy(store: Store, copy: Copy, chunk: Chunk, positions: Sequence[int]) -> int:
+    """Writes the rows at the positions `positions` that the file does not have yet, and returns
+    their number. Raises HistoryError."""
+    if len(positions) < len(chunk.ids):
+        part = _copy_of_rows(chunk, positions)
         if part is None:
             return 0
-        copy, rows = part, part.rows()
+        copy, chunk = part, part.rows()
     with transaction(store.db):
-        inserts = Inserts(store.db)
-        count = insert_new(store, inserts, copy.form, copy.blob, rows)
+        inserts = ChunkInserter(store.db)
+        count = insert_new(store, inserts, copy.form, copy.blob, chunk)
         inserts.done()
     return count
 
 
-def _part(rows: Chunk, positions: Sequence[int]) -> Copy | None:
+def _copy_of_rows(chunk: Chunk, positions: Sequence[int]) -> Copy | None:
     """Encodes the rows at `positions` as a new chunk; None if there are no positions."""
     if not positions:
         return None
     return Copy(
         *chunk_codec.compressed(
-            chunk_codec.encode(chunk_codec.select_rows(rows, positions), len(positions))
+            chunk_codec.encode(chunk_codec.select_rows(chunk, positions), len(positions))
         )
     )

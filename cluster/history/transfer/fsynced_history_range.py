@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from cluster.history.background_writer import History
 from cluster.history.record_types import HistoryError
-from cluster.history.transfer.gaps import Gap, merged
+from cluster.history.transfer.gaps import Gap, merge_gaps
 
 FLUSH_S = 1.0
 
@@ -28,10 +28,10 @@ class DurableRange(NamedTuple):
 async def durable_range(history: History, index: int) -> DurableRange:
     """Flushes up to entry `index` and returns the durable part, which ends earlier if the flush
     fails or times out. Raises HistoryError."""
-    before = list(history.lacks)  # rows fetched during the wait may not be synced
+    earlier_gaps = list(history.gaps)  # rows fetched during the wait may not be synced
     with contextlib.suppress(HistoryError, TimeoutError):
         async with asyncio.timeout(FLUSH_S):
             await history.flushed(index)
-    standing = await history.exchange.progress_and_gaps()
-    gaps = merged([*before, *history.lacks])
-    return DurableRange(standing.complete_to or 0, gaps, standing.pruned_ms)
+    progress = await history.exchange.progress_and_gaps()
+    gaps = merge_gaps([*earlier_gaps, *history.gaps])
+    return DurableRange(progress.complete_to or 0, gaps, progress.pruned_ms)

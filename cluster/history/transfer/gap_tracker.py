@@ -8,18 +8,18 @@ holds.
 from __future__ import annotations
 
 from cluster.history.sqlite_store import WriteProgress
-from cluster.history.transfer.gaps import Gap, merged
+from cluster.history.transfer.gaps import Gap, merge_gaps
 
 
 class MissingHistory:
     """Tracks the gaps: ranges of log entries whose finished jobs this node is missing. The writer
     thread moves new gaps from `unwritten` to `writing`, and back if the write fails."""
 
-    def __init__(self, standing: WriteProgress) -> None:
-        self.gaps = list(standing.gaps)
+    def __init__(self, progress: WriteProgress) -> None:
+        self.gaps = list(progress.gaps)
         self.unwritten: list[Gap] = []
         self.writing: list[Gap] = []
-        self.complete_to = standing.complete_to
+        self.complete_to = progress.complete_to
 
     def note_received(self, entry: int) -> None:
         """Records that the rows of all entries up to `entry` are written or buffered."""
@@ -33,14 +33,14 @@ class MissingHistory:
         gap = Gap(self.complete_to + 1, 0, entry, until_ms)
         self.complete_to = entry
         self.unwritten.append(gap)
-        self.gaps = merged([*self.gaps, gap])
+        self.gaps = merge_gaps([*self.gaps, gap])
         return True
 
     def pending(self) -> list[Gap]:
         """Returns the gaps that may not be in the file yet."""
         return [*self.writing, *self.unwritten]
 
-    def learn(self, stored: list[Gap], pending_before: list[Gap]) -> None:
+    def update_from_file(self, stored: list[Gap], pending_before: list[Gap]) -> None:
         """Updates the gaps from the file's `stored` gaps. `pending_before` is the result of
         `pending` from before the file was read."""
-        self.gaps = merged([*stored, *pending_before, *self.pending()])
+        self.gaps = merge_gaps([*stored, *pending_before, *self.pending()])

@@ -22,7 +22,7 @@ CREATE TABLE IF NOT EXISTS gap (
 """
 
 
-class LogPlace(NamedTuple):
+class LogCursor(NamedTuple):
     """A cursor for transferring history: the position just after job `after_id` among the jobs that
     log entry `entry` finished. 0 is the start of the entry."""
 
@@ -40,8 +40,8 @@ class Gap(NamedTuple):
     until_ms: int
 
     @property
-    def start(self) -> LogPlace:
-        return LogPlace(self.first_index, self.after_id)
+    def start(self) -> LogCursor:
+        return LogCursor(self.first_index, self.after_id)
 
     @property
     def entries(self) -> tuple[int, int]:
@@ -49,31 +49,31 @@ class Gap(NamedTuple):
         return self.first_index, self.last_index
 
 
-def subtract(gap: Gap, start: LogPlace, end: LogPlace) -> list[Gap]:
+def subtract(gap: Gap, start: LogCursor, end: LogCursor) -> list[Gap]:
     """Returns what remains of a gap once the rows after `start` through `end` are present."""
-    left = []
+    remaining = []
     if start > gap.start:
-        left.append(Gap(gap.first_index, gap.after_id, start.entry - 1, gap.until_ms))
+        remaining.append(Gap(gap.first_index, gap.after_id, start.entry - 1, gap.until_ms))
     if end.entry <= gap.last_index:
-        left.append(Gap(*max(end, gap.start), gap.last_index, gap.until_ms))
-    return left
+        remaining.append(Gap(*max(end, gap.start), gap.last_index, gap.until_ms))
+    return remaining
 
 
-def within(gap: Gap, stretches: Iterable[tuple[int, int]]) -> Iterator[tuple[LogPlace, int]]:
+def overlaps(gap: Gap, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[LogCursor, int]]:
     """Yields (start, last index) for each overlap of a gap with the (first, last) ranges."""
-    for first, last in stretches:
-        start = gap.start if first <= gap.first_index else LogPlace(first)
+    for first, last in ranges:
+        start = gap.start if first <= gap.first_index else LogCursor(first)
         end = min(last, gap.last_index)
         if start.entry <= end:
             yield start, end
 
 
 def complete_ranges(
-    complete_to: int, lacking: Iterable[tuple[int, int]]
+    complete_to: int, missing: Iterable[tuple[int, int]]
 ) -> Iterator[tuple[int, int]]:
-    """Yields the (first, last) ranges of entries up to `complete_to` that are not in `lacking`."""
+    """Yields the (first, last) ranges of entries up to `complete_to` that are not in `missing`."""
     first = 1
-    for begin, end in sorted(lacking):
+    for begin, end in sorted(missing):
         if first < begin:
             yield first, begin - 1
         first = max(first, end + 1)
@@ -82,33 +82,34 @@ def complete_ranges(
 
 
 def subtract_ranges(
-    stretches: Iterable[tuple[int, int]], others: Iterable[tuple[int, int]]
+    ranges: Iterable[tuple[int, int]], others: Iterable[tuple[int, int]]
 ) -> list[tuple[int, int]]:
-    """Subtracts the ranges `others` from `stretches`. All ranges are inclusive (first, last)."""
-    left = sorted(stretches)
+    """Subtracts the ranges `others` from `ranges`. All ranges are inclusive (first, last)."""
+    remaining = sorted(ranges)
     for begin, end in others:
         parts = [
-            ((first, min(last, begin - 1)), (max(first, end + 1), last)) for first, last in left
+            ((first, min(last, begin - 1)), (max(first, end + 1), last))
+            for first, last in remaining
         ]
-        left = [part for both in parts for part in both if part[0] <= part[1]]
-    return left
+        remaining = [part for pair in parts for part in pair if part[0] <= part[1]]
+    return remaining
 
 
 def read(db: sqlite3.Connection) -> list[Gap]:
     """Returns all gaps, in the order of the log."""
-    found = db.execute(
+    rows = db.execute(
         "SELECT first_index, after_id, last_index, until_ms FROM gap ORDER BY first_index"
     )
-    return [Gap(*row) for row in found]
+    return [Gap(*row) for row in rows]
 
 
 def replace(db: sqlite3.Connection, old: Gap, new: Iterable[Gap]) -> bool:
     """Replaces a gap in the open transaction. Returns False and changes nothing if `old` is
     absent."""
-    found = db.execute(
+    deleted = db.execute(
         "DELETE FROM gap WHERE first_index = ? AND after_id = ? AND last_index = ?", old[:3]
     )
-    if not found.rowcount:
+    if not deleted.rowcount:
         return False
     add(db, new)
     return True
@@ -116,23 +117,23 @@ def replace(db: sqlite3.Connection, old: Gap, new: Iterable[Gap]) -> bool:
 
 def add(db: sqlite3.Connection, new: Iterable[Gap]) -> None:
     """Adds gaps in the open transaction, merging those that overlap."""
-    found = merged([*read(db), *new])
+    all_gaps = merge_gaps([*read(db), *new])
     db.execute("DELETE FROM gap")
-    db.executemany("INSERT INTO gap VALUES (?, ?, ?, ?)", found)
+    db.executemany("INSERT INTO gap VALUES (?, ?, ?, ?)", all_gaps)
 
 
-def merged(gaps: Iterable[Gap]) -> list[Gap]:
+def merge_gaps(gaps: Iterable[Gap]) -> list[Gap]:
     """Returns the gaps in log order, with overlapping gaps merged."""
-    found: list[Gap] = []
+    result: list[Gap] = []
     for gap in sorted(gaps):
-        if not found or gap.first_index > found[-1].last_index:
-            found.append(gap)
+        if not result or gap.first_index > result[-1].last_index:
+            result.append(gap)
             continue
-        found[-1] = found[-1]._replace(
-            last_index=max(found[-1].last_index, gap.last_index),
-            until_ms=max(found[-1].until_ms, gap.until_ms),
+        result[-1] = result[-1]._replace(
+            last_index=max(result[-1].last_index, gap.last_index),
+            until_ms=max(result[-1].until_ms, gap.until_ms),
         )
-    return found
+    return result
 
 
 def total_entries(gaps: Iterable[Gap]) -> int:

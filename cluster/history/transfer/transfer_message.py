@@ -16,16 +16,16 @@ import msgspec
 
 from cluster.history import schedule_runs, step_journals
 from cluster.history.chunks import chunk_codec
-from cluster.history.chunks.chunk_codec import Chunk, gathered
+from cluster.history.chunks.chunk_codec import Chunk, gather_columns
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record_types import HistoryError, PastEvent
 from cluster.history.step_journals import StoredSteps
-from cluster.history.transfer.gaps import LogPlace
+from cluster.history.transfer.gaps import LogCursor
 
 ROWS_MAX = 2_000  # about ten milliseconds of work at either end
 BYTES_MAX = 1 << 20  # of payloads, outputs, logs and steps; a single row may be larger
-SEAL_BYTES = 32
-PERSON = b"quorate-history"
+DIGEST_BYTES = 32
+DIGEST_PERSONALIZATION = b"quorate-history"
 
 
 class TransferMessageError(HistoryError):
@@ -51,12 +51,12 @@ class TransferMessage(msgspec.Struct, array_like=True, frozen=True):
     steps: list[StoredSteps] = []
 
     @property
-    def start(self) -> LogPlace:
-        return LogPlace(self.index, self.after_id)
+    def start(self) -> LogCursor:
+        return LogCursor(self.index, self.after_id)
 
     @property
-    def end(self) -> LogPlace:
-        return LogPlace(self.next_index, self.next_after_id)
+    def end(self) -> LogCursor:
+        return LogCursor(self.next_index, self.next_after_id)
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -69,18 +69,18 @@ class TransferCodec:
     def __init__(self, cluster_id: str, secret: str | None) -> None:
         key = hashlib.sha256(secret.encode()).digest() if secret else b""
         self._digest = hashlib.blake2b(
-            cluster_id.encode(), digest_size=SEAL_BYTES, key=key, person=PERSON
+            cluster_id.encode(), digest_size=DIGEST_BYTES, key=key, person=DIGEST_PERSONALIZATION
         )
 
     def close(self, message: TransferMessage) -> bytes:
         content = _encode(message)
-        return self._of(content) + content
+        return self._digest_of(content) + content
 
-    def open(self, sealed: bytes) -> TransferMessage:
+    def open(self, encoded: bytes) -> TransferMessage:
         """Verifies and decodes a message. Raises TransferMessageError unless its checksum shows
         that it is intact and from this cluster."""
-        content = memoryview(sealed)[SEAL_BYTES:]
-        if self._of(content) != sealed[:SEAL_BYTES]:
+        content = memoryview(encoded)[DIGEST_BYTES:]
+        if self._digest_of(content) != encoded[:DIGEST_BYTES]:
             raise TransferMessageError(
                 "the batch of finished jobs that another node sent is damaged, or is another "
                 "cluster's"
@@ -93,7 +93,7 @@ class TransferCodec:
                 f"release: {error}"
             ) from error
 
-    def _of(self, content: bytes | memoryview) -> bytes:
+    def _digest_of(self, content: bytes | memoryview) -> bytes:
         digest = self._digest.copy()
         digest.update(content)
         return digest.digest()
@@ -109,97 +109,99 @@ class TransferCodec:
 CHUNKS_MAX = 512  # chunks examined to decide where a message ends
 
 ReadChunk = Callable[[int], Chunk]
-Pick = tuple[int, int, int, int]  # index, job id, which chunk, position in it
+RowRef = tuple[int, int, int, int]  # index, job id, which chunk, position in it
 
 
 def build_message(
-    db: sqlite3.Connection, read_chunk: ReadChunk, start: LogPlace, last_index: int, since_ms: int
+    db: sqlite3.Connection, read_chunk: ReadChunk, start: LogCursor, last_index: int, since_ms: int
 ) -> TransferMessage:
     """Returns a message with the next rows after `start`, up to entry `last_index` at most, that
     finished at or after `since_ms`. The caller must ensure that this range has no gap."""
     span_max, pruned_ms = db.execute("SELECT span_max, pruned_ms FROM progress").fetchone()
-    reach = _reach(db, start, last_index, since_ms, span_max)
+    end_index = _end_index(db, start, last_index, since_ms, span_max)
     # a partly sent entry's events were already sent
     first_index = start.entry + bool(start.after_id)
-    reach, events = schedule_runs.events_between(db, first_index, reach, since_ms)
-    found = db.execute(
+    end_index, events = schedule_runs.events_between(db, first_index, end_index, since_ms)
+    chunk_ids = db.execute(
         "SELECT id FROM chunk WHERE last_index BETWEEN ? AND ? AND first_index <= ?"
         " AND finished_ms >= ? ORDER BY id",
-        (start.entry, reach + span_max, reach, since_ms),
+        (start.entry, end_index + span_max, end_index, since_ms),
     ).fetchall()
-    chunks = [read_chunk(chunk_id) for (chunk_id,) in found]
-    rows = sorted(_picks(chunks, start, reach, since_ms))
+    chunks = [read_chunk(chunk_id) for (chunk_id,) in chunk_ids]
+    rows = sorted(_row_refs(chunks, start, end_index, since_ms))
     step_bytes = step_journals.sizes(db, [job_id for _, job_id, _, _ in rows[:ROWS_MAX]])
-    taken = _fitting(chunks, rows, step_bytes)
-    covers_all = len(taken) == len(rows)
-    end = LogPlace(reach + 1) if covers_all else LogPlace(*taken[-1][:2])
+    selected = _rows_that_fit(chunks, rows, step_bytes)
+    covers_all = len(selected) == len(rows)
+    end = LogCursor(end_index + 1) if covers_all else LogCursor(*selected[-1][:2])
     return TransferMessage(
         *start,
         *end,
-        rows=len(taken),
+        rows=len(selected),
         kept_from_ms=pruned_ms,
-        chunks=list(_encode_chunks(chunks, taken)),
+        chunks=list(_encode_chunks(chunks, selected)),
         events=[each for each in events if covers_all or schedule_runs.index_of(each) <= end.entry],
-        steps=step_journals.stored(
-            db, [job_id for _, job_id, _, _ in taken if job_id in step_bytes]
+        steps=step_journals.read_stored(
+            db, [job_id for _, job_id, _, _ in selected if job_id in step_bytes]
         ),
     )
 
 
-def _reach(
-    db: sqlite3.Connection, start: LogPlace, last_index: int, since_ms: int, span_max: int
+def _end_index(
+    db: sqlite3.Connection, start: LogCursor, last_index: int, since_ms: int, span_max: int
 ) -> int:
     """Returns the last log entry to read for one transfer message: the one at which the chunks from
     `start` on reach the message's limit of rows, bytes or chunks. It is at most `last_index`."""
-    found = db.execute(
+    chunks = db.execute(
         "SELECT last_index, jobs, length(rows) FROM chunk WHERE last_index BETWEEN ? AND ?"
         " AND first_index <= ? AND finished_ms >= ? ORDER BY last_index LIMIT ?",
         (start.entry, last_index + span_max, last_index, since_ms, CHUNKS_MAX),
     ).fetchall()
     rows = size_bytes = 0
-    for chunk_last, jobs, blob_bytes in found:
+    for chunk_last, jobs, blob_bytes in chunks:
         rows += jobs
         size_bytes += blob_bytes
         if rows >= ROWS_MAX or size_bytes >= BYTES_MAX:
             return min(int(chunk_last), last_index)
-    return last_index if len(found) < CHUNKS_MAX else min(int(found[-1][0]), last_index)
+    return last_index if len(chunks) < CHUNKS_MAX else min(int(chunks[-1][0]), last_index)
 
 
-def _picks(
-    chunks: Sequence[Chunk], start: LogPlace, last_index: int, since_ms: int
-) -> Iterator[Pick]:
-    for number, rows in enumerate(chunks):
-        finished = rows.column("finished_ms")
-        for position, key in enumerate(zip(rows.indexes, rows.ids, strict=True)):
+def _row_refs(
+    chunks: Sequence[Chunk], start: LogCursor, last_index: int, since_ms: int
+) -> Iterator[RowRef]:
+    for chunk_number, chunk in enumerate(chunks):
+        finished = chunk.column("finished_ms")
+        for position, key in enumerate(zip(chunk.indexes, chunk.ids, strict=True)):
             if start < key and key[0] <= last_index and finished[position] >= since_ms:
-                yield *key, number, position
+                yield *key, chunk_number, position
 
 
-def _fitting(
-    chunks: Sequence[Chunk], rows: Sequence[Pick], step_bytes: Mapping[int, int]
-) -> Sequence[Pick]:
+def _rows_that_fit(
+    chunks: Sequence[Chunk], rows: Sequence[RowRef], step_bytes: Mapping[int, int]
+) -> Sequence[RowRef]:
     """Returns the leading rows that fit into one transfer message, and at least one if there are
     any."""
     size_bytes = 0
-    for taken, (_, job_id, number, position) in enumerate(rows[:ROWS_MAX]):
+    for count, (_, job_id, chunk_number, position) in enumerate(rows[:ROWS_MAX]):
         payload, output, text = (
-            chunks[number].column(name)[position] for name in ("payload", "output", "log")
+            chunks[chunk_number].column(name)[position] for name in ("payload", "output", "log")
         )
         size_bytes += len(payload) + len(output or b"") + len(text) + step_bytes.get(job_id, 0)
-        if size_bytes > BYTES_MAX and taken:
-            return rows[:taken]
+        if size_bytes > BYTES_MAX and count:
+            return rows[:count]
     return rows[:ROWS_MAX]
 
 
-def _encode_chunks(chunks: Sequence[Chunk], rows: Sequence[Pick]) -> Iterator[tuple[int, bytes]]:
+def _encode_chunks(chunks: Sequence[Chunk], rows: Sequence[RowRef]) -> Iterator[tuple[int, bytes]]:
     """Encodes the rows as chunks, each with one band and no duplicate job id."""
-    groups: dict[tuple[int, int], list[Pick]] = {}
-    times: dict[int, int] = {}
+    groups: dict[tuple[int, int], list[RowRef]] = {}
+    occurrences: dict[int, int] = {}
     for row in rows:
         job_id = row[1]
-        times[job_id] = times.get(job_id, 0) + 1
-        groups.setdefault((job_id >> BAND_BITS, times[job_id]), []).append(row)
+        occurrences[job_id] = occurrences.get(job_id, 0) + 1
+        groups.setdefault((job_id >> BAND_BITS, occurrences[job_id]), []).append(row)
     for group in groups.values():
         group.sort(key=lambda row: row[1])
-        values = gathered([(chunks[number], position) for _, _, number, position in group])
+        values = gather_columns(
+            [(chunks[chunk_number], position) for _, _, chunk_number, position in group]
+        )
         yield chunk_codec.compressed(chunk_codec.encode(values, len(group)))

@@ -10,8 +10,8 @@ from cluster.history.hourly_and_daily_totals import DAY_MS, DUE_STEP_MS
 Lane = tuple[str, str]  # queue and task
 
 STEP_MS = DUE_STEP_MS
-DAY, HOUR = DAY_MS // STEP_MS, 6  # in steps
-NEAR = 3  # steps of tolerance when comparing times of day
+STEPS_PER_DAY, STEPS_PER_HOUR = DAY_MS // STEP_MS, 6  # in steps
+TOLERANCE_STEPS = 3  # steps of tolerance when comparing times of day
 SIMILAR_RATIO = 2.0  # two days whose counts differ by more than this factor show no pattern
 NOISE_JOBS = 10  # differences of up to this many jobs are noise
 
@@ -30,7 +30,7 @@ class Arrivals:
         self._arrival_counts[lane].update(+Counter(due))
 
     @property
-    def knows_day(self) -> bool:
+    def has_full_day(self) -> bool:
         """Whether the data covers at least 24 hours."""
         return self.since_ms <= self._now_ms - DAY_MS
 
@@ -47,54 +47,61 @@ class Arrivals:
 
     def expected(self, lane: Lane, step: int) -> float:
         """Returns the expected arrivals in a step, discounting a peak seen on only one day."""
-        first = step - DAY * (max(step - self.now, 0) // DAY + 1)
-        jobs = self._arrival_counts[lane].get(first, 0)
-        if not jobs or (first - DAY) * STEP_MS < self.since_ms:
+        reference_step = step - STEPS_PER_DAY * (max(step - self.now, 0) // STEPS_PER_DAY + 1)
+        jobs = self._arrival_counts[lane].get(reference_step, 0)
+        if not jobs or (reference_step - STEPS_PER_DAY) * STEP_MS < self.since_ms:
             return jobs
-        one, other = (
-            self.count_between(lane, day - NEAR, day + NEAR) for day in (first, first - DAY)
+        latest_count, earlier_count = (
+            self.count_between(lane, day - TOLERANCE_STEPS, day + TOLERANCE_STEPS)
+            for day in (reference_step, reference_step - STEPS_PER_DAY)
         )
-        low, high = sorted((one, other))
-        return jobs * (low if high > SIMILAR_RATIO * low else (one + other) / 2) / one
+        low, high = sorted((latest_count, earlier_count))
+        return (
+            jobs
+            * (low if high > SIMILAR_RATIO * low else (latest_count + earlier_count) / 2)
+            / latest_count
+        )
 
     def is_burst(self, lane: Lane, step: int) -> bool:
         """Returns whether this step's jobs arrive in one burst instead of evenly."""
-        first = step - DAY * (max(step - self.now, 0) // DAY + 1)
-        return 2 * self.count_between(lane, first) > self.count_between(
-            lane, first - NEAR, first + NEAR
+        reference_step = step - STEPS_PER_DAY * (max(step - self.now, 0) // STEPS_PER_DAY + 1)
+        return 2 * self.count_between(lane, reference_step) > self.count_between(
+            lane, reference_step - TOLERANCE_STEPS, reference_step + TOLERANCE_STEPS
         )
 
     def early_burst(self, lane: Lane) -> float:
         """Returns the last hour's excess arrivals, which are taken to be a burst that came earlier
         than usual."""
-        steps = range(self.now - HOUR, self.now)
-        more = (
+        steps = range(self.now - STEPS_PER_HOUR, self.now)
+        excesses = (
             self.count_between(lane, step) - SIMILAR_RATIO * self.expected(lane, step) - NOISE_JOBS
             for step in steps
         )
-        return sum(each for each in more if each > 0)
+        return sum(each for each in excesses if each > 0)
 
     def is_steady(self, lane: Lane) -> bool:
         """Returns whether jobs arrived repeatedly during the last hour and are still arriving."""
         steps = [
-            step for step in range(self.now - HOUR, self.now + 1) if self.count_between(lane, step)
+            step
+            for step in range(self.now - STEPS_PER_HOUR, self.now + 1)
+            if self.count_between(lane, step)
         ]
-        return len(steps) >= NEAR and steps[-1] >= self.now - 1
+        return len(steps) >= TOLERANCE_STEPS and steps[-1] >= self.now - 1
 
     def unusual_queues(self) -> Iterator[tuple[str, tuple[int, int]]]:
         """Yields (queue, (actual, expected)) for queues whose arrivals in the last hour differ
         greatly from the day before."""
-        now, days = Counter[str](), [Counter[str]() for _ in range(3)]
+        last_hour, days = Counter[str](), [Counter[str]() for _ in range(3)]
         for lane in self._arrival_counts:
-            now[lane[0]] += self.count_between(lane, self.now - HOUR + 1, self.now)
-            for shift, day in zip((0, -NEAR, NEAR), days, strict=True):
-                last = self.now - DAY + shift
-                day[lane[0]] += self.count_between(lane, last - HOUR + 1, last)
-        for queue, jobs in now.items():
-            before = [day[queue] for day in days]
-            low, high = min(before), max(before)
+            last_hour[lane[0]] += self.count_between(lane, self.now - STEPS_PER_HOUR + 1, self.now)
+            for shift, day in zip((0, -TOLERANCE_STEPS, TOLERANCE_STEPS), days, strict=True):
+                last = self.now - STEPS_PER_DAY + shift
+                day[lane[0]] += self.count_between(lane, last - STEPS_PER_HOUR + 1, last)
+        for queue, jobs in last_hour.items():
+            day_before = [day[queue] for day in days]
+            low, high = min(day_before), max(day_before)
             if (
                 jobs > SIMILAR_RATIO * high + 2 * NOISE_JOBS
                 or jobs * SIMILAR_RATIO + 2 * NOISE_JOBS < low
             ):
-                yield queue, (jobs, before[0])
+                yield queue, (jobs, day_before[0])

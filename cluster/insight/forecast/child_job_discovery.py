@@ -22,29 +22,29 @@ from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record_types import FinishedJob
 from cluster.history.sqlite_store import Store
 from cluster.insight.forecast.arrival_prediction import Lane
-from cluster.machine.jobs.created_by_tag import MARK
+from cluster.machine.jobs.created_by_tag import CREATOR_TAG_PREFIX
 from cluster.machine.state import State
 
 READ_S = 0.3  # CPU time for all schedules together; this thread competes with the event loop
-RUNS = 2  # completed runs read per schedule
+RUNS_PER_SCHEDULE = 2  # completed runs read per schedule
 SCANNED_MAX = 50  # recent runs searched to find them
 LIVE_MAX = 1_000  # runs that are under way
-AFTER_MS = 10_000  # minimum time scanned after a run, to recognise unrelated jobs
-NEAR = 1 << BAND_BITS  # id distance within which other runs count as concurrent
+SCAN_AFTER_RUN_MS = 10_000  # minimum time scanned after a run, to recognise unrelated jobs
+CONCURRENT_ID_DISTANCE = 1 << BAND_BITS  # id distance within which other runs count as concurrent
 NO_END = 1 << 62
-CALLED, OF_WORKFLOW = f"{MARK}job ", "workflow:"
+CALLER_TAG, WORKFLOW_TAG = f"{CREATOR_TAG_PREFIX}job ", "workflow:"
 
 # A key from a caller that is restricted to some queues is stored with a prefix.
-_KEY = re.compile(r"(?:[^\x1f]*\x1f)?([0-9]{1,18})(?![^\W_])")
-_STEP = re.compile(rf"{OF_WORKFLOW}([0-9]{{1,18}})/(.*)")
+_PARENT_ID_PATTERN = re.compile(r"(?:[^\x1f]*\x1f)?([0-9]{1,18})(?![^\W_])")
+_STEP_TAG_PATTERN = re.compile(rf"{WORKFLOW_TAG}([0-9]{{1,18}})/(.*)")
 
 
 class Origin(NamedTuple):
     """Describes how a group of finished jobs is related to a schedule's run, to find its children.
 
-    `is_own`: their key or caller ties them to the run. `workflow`: their workflow's id, whose
-    parent only the state knows. `is_deeper`: their parent is a later job, which may itself be a
-    child of the run.
+    `is_visible_to_caller`: their key or caller ties them to the run. `workflow`: their workflow's
+    id, whose parent only the state knows. `has_later_parent`: their parent is a later job, which
+    may itself be a child of the run.
     """
 
     lane: Lane
@@ -52,7 +52,7 @@ class Origin(NamedTuple):
     is_called: bool = False
     workflow: int = 0
     step: str = ""
-    is_deeper: bool = False
+    has_later_parent: bool = False
 
 
 class ChildJobStats(Struct):
@@ -78,14 +78,14 @@ class ChildJobStats(Struct):
 
 
 class RunTrace(NamedTuple):
-    """A run of a schedule and the finished jobs submitted after it. `others` are the ids of
-    concurrent runs."""
+    """A run of a schedule and the finished jobs submitted after it. `concurrent_runs` are the ids
+    of concurrent runs."""
 
     job_id: int
     start_ms: int
     end_ms: int
     children: dict[Origin, ChildJobStats]
-    others: frozenset[int]
+    concurrent_runs: frozenset[int]
 
 
 class RunTraces(NamedTuple):
@@ -98,15 +98,15 @@ class RunTraces(NamedTuple):
     unread: frozenset[str] = frozenset()
     unread_from: str | None = None
 
-    def lacks(self, name: str) -> bool:
+    def is_unread(self, name: str) -> bool:
         return name in self.unread or (self.unread_from is not None and name >= self.unread_from)
 
 
 def parent_id_of(key: str) -> int:
     """Returns the parent job id that a job's unique key starts with, or 0. Workers use the same
     rule."""
-    found = _KEY.match(key)
-    return int(found[1]) if found else 0
+    match = _PARENT_ID_PATTERN.match(key)
+    return int(match[1]) if match else 0
 
 
 def live_runs(state: State) -> dict[str, int]:
@@ -118,7 +118,7 @@ def live_runs(state: State) -> dict[str, int]:
 def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
     """Reads the possible child jobs of each schedule's recent runs, in a history thread. Each
     schedule gets at most half of the remaining time."""
-    end_s, ended, going = (
+    deadline_s, ended, live_traces = (
         time.thread_time() + READ_S,
         dict[str, list[RunTrace]](),
         dict[str, RunTrace](),
@@ -126,68 +126,73 @@ def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
     unread, name = set[str](), ""
     with store.read_transaction():
         while name := schedule_runs.next_schedule(store.db, name):
-            if (now_s := time.thread_time()) > end_s:
+            if (now_s := time.thread_time()) > deadline_s:
                 break
-            until_s, traces = (now_s + end_s) / 2, list[RunTrace]()
+            schedule_deadline_s, traces = (now_s + deadline_s) / 2, list[RunTrace]()
             try:
-                for run in islice(_completed(store, name), RUNS):
+                for run in islice(_completed_runs(store, name), RUNS_PER_SCHEDULE):
                     start_ms = run.attempts[0].started_ms if run.attempts else run.started_ms
                     times = start_ms or run.started_ms, run.finished_ms
-                    traces.append(_trace(store, run.job_id, *times, until_s))
+                    traces.append(_trace(store, run.job_id, *times, schedule_deadline_s))
             except TimeoutError:
                 if not traces:
                     unread.add(name)
             ended[name] = traces
             if traces and traces[0].children and name in live:
                 with suppress(TimeoutError):  # without it, live jobs show the run's progress
-                    going[name] = _trace(store, live[name], 0, NO_END, until_s)
-    return RunTraces(ended, going, frozenset(unread), name or None)
+                    live_traces[name] = _trace(store, live[name], 0, NO_END, schedule_deadline_s)
+    return RunTraces(ended, live_traces, frozenset(unread), name or None)
 
 
-def _completed(store: Store, name: str) -> Iterator[FinishedJob]:
+def _completed_runs(store: Store, name: str) -> Iterator[FinishedJob]:
     for job_id in schedule_runs.run_ids(store.db, name, None, NO_END, SCANNED_MAX):
         run = store.find(job_id)
         if run is not None and run.status == "completed":
             yield run
 
 
-def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, until_s: float) -> RunTrace:
-    """Collects the jobs submitted after a run. Raises TimeoutError at thread CPU time `until_s`."""
-    others = frozenset(schedule_runs.run_ids_between(store.db, job_id - NEAR, job_id + NEAR))
-    trace = RunTrace(job_id, start_ms, end_ms, {}, others - {job_id})
-    last_ms = end_ms + max(AFTER_MS, (end_ms - start_ms) // 2)
+def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, deadline_s: float) -> RunTrace:
+    """Collects the jobs submitted after a run. Raises TimeoutError at thread CPU time
+    `deadline_s`."""
+    nearby_runs = frozenset(
+        schedule_runs.run_ids_between(
+            store.db, job_id - CONCURRENT_ID_DISTANCE, job_id + CONCURRENT_ID_DISTANCE
+        )
+    )
+    trace = RunTrace(job_id, start_ms, end_ms, {}, nearby_runs - {job_id})
+    cutoff_ms = end_ms + max(SCAN_AFTER_RUN_MS, (end_ms - start_ms) // 2)
     sql = "SELECT id FROM chunk WHERE band >= ? AND last_id > ? ORDER BY band, first_id"
     with closing(store.db.execute(sql, (job_id >> BAND_BITS, job_id))) as chunks:
         for (chunk_id,) in chunks:
-            if time.thread_time() > until_s:
+            if time.thread_time() > deadline_s:
                 raise TimeoutError
-            rows = store.chunk(chunk_id)
-            if rows.ids and rows.column("created_ms")[0] > last_ms:
+            chunk = store.chunk(chunk_id)
+            if chunk.ids and chunk.column("created_ms")[0] > cutoff_ms:
                 break
-            _count(trace, rows, last_ms)
+            _add_chunk(trace, chunk, cutoff_ms)
     return trace
 
 
-def _count(trace: RunTrace, rows: Chunk, last_ms: int) -> None:
+def _add_chunk(trace: RunTrace, chunk: Chunk, cutoff_ms: int) -> None:
     """Adds the jobs of a history chunk that were submitted after a run to the statistics of its
     possible children. Consecutive similar jobs are handled together for speed."""
     fields = ("queue", "name", "tags", "schedule_id", "status")
-    queues, tasks, tags, schedules, statuses = map(rows.column, fields)
+    queues, tasks, tags, schedules, statuses = map(chunk.column, fields)
     first, end = (
-        bisect_right(rows.ids, trace.job_id),
-        bisect_right(rows.column("created_ms"), last_ms),
+        bisect_right(chunk.ids, trace.job_id),
+        bisect_right(chunk.column("created_ms"), cutoff_ms),
     )
     if first >= end:
         return
     keys, due, started, ended = map(
-        rows.column, ("unique_key", "run_at_ms", "started_ms", "finished_ms")
+        chunk.column, ("unique_key", "run_at_ms", "started_ms", "finished_ms")
     )
-    edges = [first, *(each for each in rows.run_ends(fields) if first < each < end), end]
+    edges = [first, *(each for each in chunk.run_ends(fields) if first < each < end), end]
     for start, stop in pairwise(edges):
         if schedules[start] or statuses[start] in ("cancelled", "skipped"):
             continue
-        is_one = parent_id_of(keys[start]) == parent_id_of(keys[stop - 1])
-        for low, high in [(start, stop)] if is_one else pairwise(range(start, stop + 1)):
+        has_one_parent = parent_id_of(keys[start]) == parent_id_of(keys[stop - 1])
+        for low, high in [(start, stop)] if has_one_parent else pairwise(range(start, stop + 1)):
             origin = _origin(trace, (queues[low], tasks[low]), tags[low], keys[low])
             if origin is not None:
                 dues, ends = due[low:high], ended[low:high]
@@ -203,10 +208,14 @@ def _origin(trace: RunTrace, lane: Lane, tags: Sequence[str], key: str) -> Origi
     they belong to another run."""
     parent_id, is_called = parent_id_of(key), False
     for tag in tags:
-        if step := _STEP.match(tag):
+        if step := _STEP_TAG_PATTERN.match(tag):
             return Origin(lane, workflow=int(step[1]), step=step[2])
-        if tag.startswith(CALLED):
-            parent_id, is_called = parent_id_of(tag.removeprefix(CALLED)), True
+        if tag.startswith(CALLER_TAG):
+            parent_id, is_called = parent_id_of(tag.removeprefix(CALLER_TAG)), True
     if parent_id == trace.job_id:
         return Origin(lane, True, is_called)
-    return None if parent_id in trace.others else Origin(lane, is_deeper=parent_id > trace.job_id)
+    return (
+        None
+        if parent_id in trace.concurrent_runs
+        else Origin(lane, has_later_parent=parent_id > trace.job_id)
+    )

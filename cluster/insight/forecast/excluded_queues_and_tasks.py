@@ -7,38 +7,39 @@ from collections.abc import Set as AbstractSet
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.worker_pools import Viewer
-from cluster.machine.access.tenant_task_names import display_name, own_task
+from cluster.machine.access.tenant_task_names import display_name, tenant_task_name
 from cluster.machine.state import State
 
-LeftOut = tuple[str, str]  # queue, task or schedule, and its name
-LISTS = {"queue": "queues list", "task": "report --by task", "schedule": "schedules list"}
+Exclusion = tuple[str, str]  # queue, task or schedule, and its name
+LIST_COMMANDS = {"queue": "queues list", "task": "report --by task", "schedule": "schedules list"}
 
 
 class UnknownNameError(Exception):
     """A name to exclude matches nothing and is probably misspelled."""
 
 
-def leaves_out(without: AbstractSet[LeftOut], lane: Lane) -> bool:
+def is_excluded(exclusions: AbstractSet[Exclusion], lane: Lane) -> bool:
     """Returns whether a lane is excluded. A task name with a tenant prefix matches only that
     tenant's jobs."""
-    tasks = ("task", lane[1]), ("task", own_task(lane))
-    return ("queue", lane[0]) in without or not without.isdisjoint(tasks)
+    tasks = ("task", lane[1]), ("task", tenant_task_name(lane))
+    return ("queue", lane[0]) in exclusions or not exclusions.isdisjoint(tasks)
 
 
 def require_known(
-    state: State, usual: RunStatistics, without: AbstractSet[LeftOut], viewer: Viewer
+    state: State, statistics: RunStatistics, exclusions: AbstractSet[Exclusion], viewer: Viewer
 ) -> None:
     """Raises UnknownNameError for an excluded name without recent, current or scheduled jobs."""
-    if not without:
+    if not exclusions:
         return
     tables = state.tables
-    lanes = {row.lane for row in tables.specs.values()}.union(usual.lanes())
+    lanes = {row.lane for row in tables.specs.values()}.union(statistics.lanes())
     lanes.update((row.spec.queue, row.spec.name) for row in tables.schedules.values())
-    for kind, name in sorted(without):
+    for kind, name in sorted(exclusions):
         is_known = name in {"schedule": tables.schedules, "queue": tables.queues}.get(kind, ())
-        if not is_known and not any(leaves_out({(kind, name)}, lane) for lane in lanes):
-            shown = display_name(name).removeprefix(viewer.prefix)
+        if not is_known and not any(is_excluded({(kind, name)}, lane) for lane in lanes):
+            visible_name = display_name(name).removeprefix(viewer.prefix)
             raise UnknownNameError(
-                f"the forecast cannot be made: no {kind} {shown} has had jobs lately, so there is "
-                f"nothing to leave out: check the name with `quorate {LISTS[kind]}`"
+                f"the forecast cannot be made: no {kind} {visible_name} has had jobs lately, so "
+                "there is "
+                f"nothing to leave out: check the name with `quorate {LIST_COMMANDS[kind]}`"
             )

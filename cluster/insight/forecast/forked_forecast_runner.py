@@ -29,7 +29,7 @@ from cluster.history.hourly_and_daily_totals import (
     HOUR_MS,
     HOURS_KEPT,
     EncodedTotals,
-    stored,
+    read_encoded,
 )
 from cluster.history.job_rows_to_records import finished_of
 from cluster.history.record_types import Query
@@ -37,11 +37,11 @@ from cluster.history.worker_counts import WorkerCount
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.child_job_discovery import RunTraces, live_runs, read_traces
 from cluster.insight.forecast.excluded_queues_and_tasks import UnknownNameError, require_known
-from cluster.insight.forecast.historical_job_statistics import DAYS, RunStatistics
+from cluster.insight.forecast.historical_job_statistics import FALLBACK_DAYS, RunStatistics
 from cluster.insight.forecast.run_simulation import ForecastResult, QueueResult, run_forecast
 from cluster.insight.forecast.simulation_input import build_input
 from cluster.insight.forecast.worker_pools import (
-    ANYBODY,
+    UNRESTRICTED_VIEWER,
     ForecastPools,
     PoolSizePredictor,
     RequestedSize,
@@ -56,14 +56,14 @@ if TYPE_CHECKING:
     from cluster.raft_state import RaftState
 
 TIME_S = 20.0  # for one forecast; a million jobs take about two seconds
-MORE_BYTES_MAX = 512 << 20  # memory that the child may use beyond the node's
-KEPT_S = 30.0  # longest cache time; the history's totals lag as much
+EXTRA_MEMORY_BYTES_MAX = 512 << 20  # memory that the child may use beyond the node's
+CACHE_TTL_S_MAX = 30.0  # longest cache time; the history's totals lag as much
 KEPT_TIMES = 10  # a result is cached for this multiple of its computation time
-KEPT_MAX = 10
+CACHE_ENTRIES_MAX = 10
 LANES_MAX = 50  # whose last job is looked up for its priority
 PAGES_MAX = 3
-GOOD = b"+"
-REFUSALS = {"-": UnknownPoolError, "?": UnknownNameError}
+SUCCESS_PREFIX = b"+"
+ERRORS_BY_PREFIX = {"-": UnknownPoolError, "?": UnknownNameError}
 
 
 LISTED_MAX = 1_000  # The most queues, and the most runs, that a forecast lists.
@@ -81,7 +81,7 @@ class ForecastParameters(NamedTuple):
     horizon_ms: int
     wanted: tuple[RequestedSize, ...] = ()
     without: frozenset[tuple[str, str]] = frozenset()
-    viewer: Viewer = ANYBODY
+    viewer: Viewer = UNRESTRICTED_VIEWER
 
 
 class HistoryInput(NamedTuple):
@@ -95,26 +95,35 @@ class HistoryInput(NamedTuple):
 
 
 def forecast(
-    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters
+    state: State, history_input: HistoryInput, now_ms: int, parameters: ForecastParameters
 ) -> ForecastResult:
     """Computes a forecast. It is slow and read-only. Raises UnknownPoolError and
     UnknownNameError."""
-    shifts = PoolSizePredictor(past.worker_counts, now_ms)
-    force = ForecastPools(state, shifts, question.horizon_ms, question.wanted, question.viewer)
-    usual = RunStatistics(past.hours, past.days, now_ms)
-    require_known(state, usual, question.without, question.viewer)
-    horizon_ms, without = question.horizon_ms, question.without
-    forecast_input = build_input(
-        state, usual, force, now_ms, horizon_ms, without, past.priorities, past.traces
+    size_predictor = PoolSizePredictor(history_input.worker_counts, now_ms)
+    pools = ForecastPools(
+        state, size_predictor, parameters.horizon_ms, parameters.wanted, parameters.viewer
     )
-    return visible_forecast(run_forecast(forecast_input, now_ms), question.viewer)
+    statistics = RunStatistics(history_input.hours, history_input.days, now_ms)
+    require_known(state, statistics, parameters.without, parameters.viewer)
+    horizon_ms, exclusions = parameters.horizon_ms, parameters.without
+    forecast_input = build_input(
+        state,
+        statistics,
+        pools,
+        now_ms,
+        horizon_ms,
+        exclusions,
+        history_input.priorities,
+        history_input.traces,
+    )
+    return visible_forecast(run_forecast(forecast_input, now_ms), parameters.viewer)
 
 
-def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> HistoryInput:
+def read_history_input(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> HistoryInput:
     """Reads the forecast's input in a history thread. `live` maps schedules to their current
     job."""
-    hours = stored(store.db, HOUR_MS, now_ms - HOURS_KEPT * HOUR_MS, "task")
-    days = stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task")
+    hours = read_encoded(store.db, HOUR_MS, now_ms - HOURS_KEPT * HOUR_MS, "task")
+    days = read_encoded(store.db, DAY_MS, now_ms - FALLBACK_DAYS * DAY_MS, "task")
     traces = read_traces(store, live)
     return HistoryInput(
         hours, days, _priorities(store, hours), worker_counts.read(store.db), traces
@@ -124,22 +133,22 @@ def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> Histor
 def _priorities(store: Store, hours: list[EncodedTotals]) -> dict[Lane, int]:
     """Returns the priority of the busiest lanes. Totals have no priorities, so it is taken from
     each lane's latest job."""
-    counted: Counter[Lane] = Counter()
-    for step in hours:
-        for (queue, task, _), total in step.sums():
+    busy_ms: Counter[Lane] = Counter()
+    for hour in hours:
+        for (queue, task, _), total in hour.sums():
             if task:
-                counted[queue, task] += total.busy_ms
-    found = {}
-    for lane, _ in counted.most_common(LANES_MAX):
+                busy_ms[queue, task] += total.busy_ms
+    priorities = {}
+    for lane, _ in busy_ms.most_common(LANES_MAX):
         next_id: int | None = (1 << 63) - 1
         for _ in range(PAGES_MAX):
             if next_id is None:
                 break
             rows, next_id = store.page(Query(queue=lane[0], name=lane[1]), next_id, 1)
             if rows:
-                found[lane] = finished_of(rows[0]).job.spec_row.spec.priority
+                priorities[lane] = finished_of(rows[0]).job.spec_row.spec.priority
                 break
-    return found
+    return priorities
 
 
 class _Pending:
@@ -154,25 +163,25 @@ class Forecasts:
     """A node's forecast service, which caches results and runs one computation at a time."""
 
     def __init__(self) -> None:
-        self._made: dict[
+        self._cache: dict[
             ForecastParameters, tuple[float, ForecastResult]
         ] = {}  # with its expiry in loop time
         self._pending: dict[ForecastParameters, _Pending] = {}  # at most one
 
     async def ask(
-        self, question: ForecastParameters, raft: RaftState, history: History
+        self, parameters: ForecastParameters, raft: RaftState, history: History
     ) -> ForecastResult:
         """Returns a forecast. Raises ForecastError and the errors of `forecast`. Cancelling the
         last waiting caller kills the child process."""
-        until_s, result = self._made.get(question, (0.0, None))
-        if result is not None and asyncio.get_running_loop().time() < until_s:
+        expires_s, result = self._cache.get(parameters, (0.0, None))
+        if result is not None and asyncio.get_running_loop().time() < expires_s:
             return result
-        pending = self._pending.get(question)
+        pending = self._pending.get(parameters)
         if pending is None:
             if self._pending:
                 raise ForecastError("this node is still computing another forecast")
-            task = asyncio.create_task(self._make(question, raft, history))
-            pending = self._pending[question] = _Pending(task)
+            task = asyncio.create_task(self._compute(parameters, raft, history))
+            pending = self._pending[parameters] = _Pending(task)
         pending.waiters += 1
         try:
             # `shield` would log errors that other callers receive
@@ -181,43 +190,48 @@ class Forecasts:
         finally:
             pending.waiters -= 1
             if not pending.waiters:  # finished, failed or no longer wanted
-                del self._pending[question]
+                del self._pending[parameters]
                 pending.task.cancel()
 
-    async def _make(
-        self, question: ForecastParameters, raft: RaftState, history: History
+    async def _compute(
+        self, parameters: ForecastParameters, raft: RaftState, history: History
     ) -> ForecastResult:
         clock = asyncio.get_running_loop().time
-        begun_s = clock()
+        started_s = clock()
         live = live_runs(raft.state)
-        past = await history.search(partial(read_past, now_ms=raft.now_ms, live=live))
+        history_input = await history.search(
+            partial(read_history_input, now_ms=raft.now_ms, live=live)
+        )
         await raft.before_fork()
-        result = await _in_child(raft.state, past, raft.now_ms, question)
-        while len(self._made) >= KEPT_MAX:
-            del self._made[next(iter(self._made))]
-        self._made.pop(question, None)
-        made_s = clock()
-        self._made[question] = made_s + min(KEPT_TIMES * (made_s - begun_s), KEPT_S), result
+        result = await _compute_in_child(raft.state, history_input, raft.now_ms, parameters)
+        while len(self._cache) >= CACHE_ENTRIES_MAX:
+            del self._cache[next(iter(self._cache))]
+        self._cache.pop(parameters, None)
+        finished_s = clock()
+        self._cache[parameters] = (
+            finished_s + min(KEPT_TIMES * (finished_s - started_s), CACHE_TTL_S_MAX),
+            result,
+        )
         return result
 
 
-async def _in_child(
-    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters
+async def _compute_in_child(
+    state: State, history_input: HistoryInput, now_ms: int, parameters: ForecastParameters
 ) -> ForecastResult:
     reader, writer = os.pipe()
     try:
-        child = os.fork()
-        if not child:
-            run_child(lambda: _work(state, past, now_ms, question, writer), writer)
+        child_pid = os.fork()
+        if not child_pid:
+            run_child(lambda: _child_main(state, history_input, now_ms, parameters, writer), writer)
     except OSError as error:
         os.close(reader)
         raise ForecastError(f"the forecast process could not be started: {error}") from None
     finally:
         os.close(writer)
-    reading = asyncio.ensure_future(asyncio.to_thread(_read_answer, reader, child))
+    reading = asyncio.ensure_future(asyncio.to_thread(_read_child_output, reader, child_pid))
     try:
         async with asyncio.timeout(TIME_S):
-            answer = await asyncio.shield(reading)
+            output = await asyncio.shield(reading)
     except TimeoutError:
         raise ForecastError(
             f"the forecast was stopped, because it took longer than {TIME_S:.0f} seconds"
@@ -225,49 +239,59 @@ async def _in_child(
     finally:
         if not reading.done():  # once the child is reaped, its pid may be reused
             with contextlib.suppress(ProcessLookupError):
-                os.kill(child, signal.SIGKILL)
-    if answer.startswith(GOOD):
-        return msgspec.msgpack.decode(answer[len(GOOD) :], type=ForecastResult)
-    text = answer[:ERROR_BYTES].decode(errors="replace")
-    for mark, kind in REFUSALS.items():
-        if text.startswith(mark):
-            raise kind(text[1:])
+                os.kill(child_pid, signal.SIGKILL)
+    if output.startswith(SUCCESS_PREFIX):
+        return msgspec.msgpack.decode(output[len(SUCCESS_PREFIX) :], type=ForecastResult)
+    text = output[:ERROR_BYTES].decode(errors="replace")
+    for prefix, error_type in ERRORS_BY_PREFIX.items():
+        if text.startswith(prefix):
+            raise error_type(text[1:])
     raise ForecastError(f"the forecast failed: {text or 'its process was ended'}")
 
 
-def _work(
-    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters, pipe: int
+def _child_main(
+    state: State,
+    history_input: HistoryInput,
+    now_ms: int,
+    parameters: ForecastParameters,
+    pipe: int,
 ) -> None:
     """Runs in the child. CPU and memory limits end it if it is orphaned or would starve the
     node."""
     resource.setrlimit(resource.RLIMIT_CPU, (round(TIME_S), round(TIME_S)))
     with contextlib.suppress(OSError):  # /proc exists only on Linux
         pages = int(Path("/proc/self/statm").read_text().split()[0])
-        most = pages * resource.getpagesize() + MORE_BYTES_MAX
-        resource.setrlimit(resource.RLIMIT_AS, (most, most))
-    _write(_encoded_result(state, past, now_ms, question), pipe)
+        limit_bytes = pages * resource.getpagesize() + EXTRA_MEMORY_BYTES_MAX
+        resource.setrlimit(resource.RLIMIT_AS, (limit_bytes, limit_bytes))
+    _write(_encoded_result(state, history_input, now_ms, parameters), pipe)
 
 
 def _encoded_result(
-    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters
+    state: State, history_input: HistoryInput, now_ms: int, parameters: ForecastParameters
 ) -> bytes:
     try:
-        return GOOD + msgspec.msgpack.encode(forecast(state, past, now_ms, question))
-    except tuple(REFUSALS.values()) as error:
-        mark = next(mark for mark, kind in REFUSALS.items() if isinstance(error, kind))
-        return f"{mark}{error}".encode()
+        return SUCCESS_PREFIX + msgspec.msgpack.encode(
+            forecast(state, history_input, now_ms, parameters)
+        )
+    except tuple(ERRORS_BY_PREFIX.values()) as error:
+        prefix = next(
+            prefix
+            for prefix, error_type in ERRORS_BY_PREFIX.items()
+            if isinstance(error, error_type)
+        )
+        return f"{prefix}{error}".encode()
 
 
-def _write(answer: bytes, pipe: int) -> None:
-    left = memoryview(answer)
-    while left:
-        left = left[os.write(pipe, left) :]
+def _write(output: bytes, pipe: int) -> None:
+    remaining = memoryview(output)
+    while remaining:
+        remaining = remaining[os.write(pipe, remaining) :]
 
 
-def _read_answer(reader: int, child: int) -> bytes:
-    with os.fdopen(reader, "rb") as answer:
-        result = answer.read()
-    os.waitpid(child, 0)
+def _read_child_output(reader: int, child_pid: int) -> bytes:
+    with os.fdopen(reader, "rb") as pipe:
+        result = pipe.read()
+    os.waitpid(child_pid, 0)
     return result
 
 
@@ -275,22 +299,30 @@ def visible_forecast(result: ForecastResult, viewer: Viewer) -> ForecastResult:
     """Returns the queues and runs that the viewer may see, most urgent first and truncated, with
     their total backlog. This runs in the child process, so the event loop never handles tens of
     thousands of queues."""
-    sees = viewer.sees
-    queues = [each for each in result.queues if sees is None or sees.have(each.queue)]
-    runs = [each for each in result.runs if sees is None or all(map(sees.have, each.queues))]
+    visible_queues = viewer.visible_queues
+    queues = [
+        each
+        for each in result.queues
+        if visible_queues is None or visible_queues.includes(each.queue)
+    ]
+    runs = [
+        each
+        for each in result.runs
+        if visible_queues is None or all(map(visible_queues.includes, each.queues))
+    ]
     for run in runs:
         # the texts would reveal hidden task names
-        if sees is not None and not all(map(sees.have, run.needs)):
+        if visible_queues is not None and not all(map(visible_queues.includes, run.needs)):
             run.unknown, run.sample_warnings = [HIDDEN_UNCERTAINTY] if run.unknown else [], []
-    waits = [0] * max((len(each.waits) for each in queues), default=0)
+    backlog = [0] * max((len(each.waits) for each in queues), default=0)
     for each in queues:
-        waits = [*map(add, waits, map(add, each.waits, each.delayed))]
+        backlog = [*map(add, backlog, map(add, each.waits, each.delayed))]
     queues = [each for each in queues if each.most]
     queues.sort(key=_urgency)
     runs.sort(key=lambda each: (each.in_time is not False, each.start_ms))
     for each in queues[:LISTED_MAX]:
         each.left, each.waits, each.delayed = each.waits[-1], [], []
-    return replace(result, queues=queues[:LISTED_MAX], runs=runs[:LISTED_MAX], waiting=waits)
+    return replace(result, queues=queues[:LISTED_MAX], runs=runs[:LISTED_MAX], waiting=backlog)
 
 
 def _urgency(each: QueueResult) -> tuple[bool, int, int]:

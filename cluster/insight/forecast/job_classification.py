@@ -16,16 +16,21 @@ from cluster.insight.forecast.historical_job_statistics import (
     RunStatistics,
     TaskStatistics,
 )
-from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart, KeyGroups, lock
+from cluster.insight.forecast.key_and_lock_grouping import (
+    NO_CONSTRAINTS,
+    Constraints,
+    KeyGroups,
+    lock,
+)
 from cluster.insight.forecast.worker_pools import ForecastPools
 from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
-from cluster.machine.jobs.keys.limit_key_table import Asks
+from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
 from cluster.machine.limits.table import MS_NS, Subject
 from cluster.machine.shared_value_types import PRIORITY_DEFAULT
 from cluster.machine.state import State
 from cluster.policy.dispatch import Facts, blocking_gates
 
-ASSUMED_MS = 10_000.0  # run time assumed for a task that has never finished
+ASSUMED_RUN_MS = 10_000.0  # run time assumed for a task that has never finished
 
 
 class JobKinds:
@@ -33,22 +38,22 @@ class JobKinds:
     `all`."""
 
     def __init__(
-        self, state: State, force: ForecastPools, usual: RunStatistics, now_ms: int
+        self, state: State, pools: ForecastPools, statistics: RunStatistics, now_ms: int
     ) -> None:
-        self._state, self._force, self._usual, self._now_ms = state, force, usual, now_ms
+        self._state, self._pools, self._statistics, self._now_ms = state, pools, statistics, now_ms
         self._headroom = Headroom(lambda: state, lambda: now_ms)
-        self._headroom.has_new_tenants()
+        self._headroom.refresh_tenants()
         self._uses_fair_share = self._headroom.has_weights or bool(self._headroom.tenants)
-        self._known: dict[tuple[str, str, float, Apart], int] = {}
-        self._lasting: dict[tuple[int, float], int] = {}
-        self._subjects: dict[Subject, int] = {}
-        self._crowds = KeyGroups(state, {})
+        self._index_by_key: dict[tuple[str, str, float, Constraints], int] = {}
+        self._fixed_time_variants: dict[tuple[int, float], int] = {}
+        self._limit_by_subject: dict[Subject, int] = {}
+        self._key_groups = KeyGroups(state, {})
         self._fair_share_groups: dict[tuple[str, str], int] = {}
         self._priorities: dict[tuple[str, str], int] = {}
         self.all: list[Kind] = []
         self.limits: list[Limit] = []
         self.shares: list[Share] = []
-        self.unknown: dict[str, set[str]] = {}  # tasks that have never ended, by queue
+        self.unknown_tasks: dict[str, set[str]] = {}  # tasks that have never ended, by queue
         # runs of a queue and task, where they are few
         self.small_samples: dict[tuple[str, str], int] = {}
 
@@ -63,46 +68,53 @@ class JobKinds:
 
     # -- kinds -----------------------------------------------------------------------------------
 
-    def of(self, queue: str, task: str, priority: float, apart: Apart = PLAIN) -> int:
-        key = queue, task, priority, apart
-        if key not in self._known:
-            self._known[key] = len(self.all)
-            self.all.append(self._new(*key))
-        return self._known[key]
+    def of(
+        self, queue: str, task: str, priority: float, constraints: Constraints = NO_CONSTRAINTS
+    ) -> int:
+        key = queue, task, priority, constraints
+        if key not in self._index_by_key:
+            self._index_by_key[key] = len(self.all)
+            self.all.append(self._build_kind(*key))
+        return self._index_by_key[key]
 
     def with_fixed_run_time(self, kind: int, run_ms: float) -> int:
         """Returns a variant of `kind` with a fixed run time and no retries."""
-        if (kind, run_ms) not in self._lasting:
-            self._lasting[kind, run_ms] = len(self.all)
+        if (kind, run_ms) not in self._fixed_time_variants:
+            self._fixed_time_variants[kind, run_ms] = len(self.all)
             self.all.append(replace(self.all[kind], runs_ms=(max(run_ms, 1.0),), again=0.0))
-        return self._lasting[kind, run_ms]
+        return self._fixed_time_variants[kind, run_ms]
 
     def tenant_of(self, queue: str) -> str:
         return self._headroom.tenant_of(queue)
 
-    def _new(self, queue: str, task: str, priority: float, apart: Apart) -> Kind:
-        tables, force = self._state.tables, self._force
-        asks, wants, locks = apart
-        statistics = self._usual.recent_statistics(queue, task)
+    def _build_kind(self, queue: str, task: str, priority: float, constraints: Constraints) -> Kind:
+        tables, forecast_pools = self._state.tables, self._pools
+        key_costs, requirements, locks = constraints
+        statistics = self._statistics.recent_statistics(queue, task)
         if not statistics.runs_ms:
-            self.unknown.setdefault(queue, set()).add(task)
-            statistics = TaskStatistics((ASSUMED_MS,) * SAMPLES)
-        elif statistics.is_vague:
+            self.unknown_tasks.setdefault(queue, set()).add(task)
+            statistics = TaskStatistics((ASSUMED_RUN_MS,) * SAMPLES)
+        elif statistics.is_unreliable:
             self.small_samples[queue, task] = statistics.ran
-        pools = force.takers(queue, task, wants)
+        pools = forecast_pools.accepting_pools(queue, task, requirements)
         is_paused = tables.controls.pauses(queue, task)
         gate = next(blocking_gates(Facts(*is_paused, is_offered=bool(pools))), "")
-        own = [each for each in asks if each[0] not in self._crowds.rooms]
+        ungrouped_keys = [each for each in key_costs if each[0] not in self._key_groups.capacities]
         limits = [
             (self._limit(each), each.cost)
-            for each in (*demands(tables, (queue, task)), *key_demands(tables, tuple(own)))
+            for each in (
+                *demands(tables, (queue, task)),
+                *key_demands(tables, tuple(ungrouped_keys)),
+            )
         ]
-        for subject, cost in asks:
-            if subject in self._crowds.rooms:
+        for subject, cost in key_costs:
+            if subject in self._key_groups.capacities:
                 limits.append((self._shared_limit(subject, "key_limit"), cost))
-        if wants is not None and wants.resources:
-            places = sum(force.groups[pool].jobs_that_fit(wants) for pool in pools)
-            limits.append((self._add(Limit("resources", places)), 0))
+        if requirements is not None and requirements.resources:
+            concurrency = sum(
+                forecast_pools.groups[pool].jobs_that_fit(requirements) for pool in pools
+            )
+            limits.append((self._add_limit(Limit("resources", concurrency)), 0))
         for name in dict.fromkeys(locks):
             limits.append((self._shared_limit(lock(name), "lock"), 0))
         tenant, share = self._fair_shares(queue)
@@ -111,17 +123,17 @@ class JobKinds:
             share, statistics.again, statistics.pause_ms,
         )  # fmt: skip
 
-    def _add(self, limit: Limit) -> int:
+    def _add_limit(self, limit: Limit) -> int:
         self.limits.append(limit)
         return len(self.limits) - 1
 
     def _limit(self, demand: Demand) -> int:
         limit, subject = demand.limit, demand.subject
-        if subject not in self._subjects:
+        if subject not in self._limit_by_subject:
             is_breaker = subject.kind == "breaker"
             rate = limit.rate
             free_ns = self._state.tables.starts.free_ns(subject, rate) if rate.count else 0
-            self._subjects[subject] = self._add(
+            self._limit_by_subject[subject] = self._add_limit(
                 Limit(
                     "breaker_open" if is_breaker else f"{subject.kind}_limit",
                     0 if limit.paused_ms else limit.concurrency or ENDLESS,
@@ -130,17 +142,25 @@ class JobKinds:
                     free_ns / MS_NS - self._now_ms,
                 )
             )
-        return self._subjects[subject]
+        return self._limit_by_subject[subject]
 
     def _fair_shares(self, queue: str) -> tuple[int, int]:
         if not self._uses_fair_share:
             return -1, -1
-        room, tenant = self._headroom, self._headroom.tenant_of(queue)
-        found = self._turn("tenant", tenant, room.tenant_weight(tenant)) if room.tenants else -1
-        own = self._turn("queue", queue, room.queue_weight(queue)) if room.has_weights else -1
-        return found, own
+        headroom, tenant = self._headroom, self._headroom.tenant_of(queue)
+        tenant_share = (
+            self._share_index("tenant", tenant, headroom.tenant_weight(tenant))
+            if headroom.tenants
+            else -1
+        )
+        queue_share = (
+            self._share_index("queue", queue, headroom.queue_weight(queue))
+            if headroom.has_weights
+            else -1
+        )
+        return tenant_share, queue_share
 
-    def _turn(self, kind: str, name: str, weight: int) -> int:
+    def _share_index(self, kind: str, name: str, weight: int) -> int:
         if (kind, name) not in self._fair_share_groups:
             self._fair_share_groups[kind, name] = len(self.shares)
             self.shares.append(Share(weight))
@@ -148,24 +168,26 @@ class JobKinds:
 
     # -- many keys -------------------------------------------------------------------------------
 
-    def relevant(self, asks: Asks) -> Asks:
+    def limited_keys(self, key_costs: SubjectCosts) -> SubjectCosts:
         """Keeps only the keys that a limit or an open circuit breaker may affect."""
         tables = self._state.tables
         if tables.breakers.open:
-            return asks
-        return tuple(each for each in asks if tables.limits.of_key(each[0]) is not None)
+            return key_costs
+        return tuple(each for each in key_costs if tables.limits.of_key(each[0]) is not None)
 
-    def join(self, jobs: Mapping[Apart, int]) -> Mapping[Apart, Apart]:
+    def join(self, jobs: Mapping[Constraints, int]) -> Mapping[Constraints, Constraints]:
         """Merges rarely used limit keys and locks into groups, to keep the simulation small. `jobs`
         counts the jobs per combination of keys, requirements and locks, and the result maps each
         combination to its merged form. Call it before creating their kinds."""
-        self._crowds = KeyGroups(self._state, jobs)
-        return self._crowds.joined
+        self._key_groups = KeyGroups(self._state, jobs)
+        return self._key_groups.grouped
 
     def _shared_limit(self, subject: Subject, gate: str) -> int:
         """Returns the index of the shared limit for a group of key values or a lock."""
-        if subject not in self._subjects:
-            places, starts, at_once = self._crowds.capacity_of(subject)
-            tolerance_ms = at_once / starts if starts < ENDLESS else 0.0
-            self._subjects[subject] = self._add(Limit(gate, places, 1 / starts, tolerance_ms))
-        return self._subjects[subject]
+        if subject not in self._limit_by_subject:
+            concurrency, starts_per_ms, burst = self._key_groups.capacity_of(subject)
+            tolerance_ms = burst / starts_per_ms if starts_per_ms < ENDLESS else 0.0
+            self._limit_by_subject[subject] = self._add_limit(
+                Limit(gate, concurrency, 1 / starts_per_ms, tolerance_ms)
+            )
+        return self._limit_by_subject[subject]

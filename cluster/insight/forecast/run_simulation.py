@@ -13,17 +13,17 @@ from typing import Any
 
 from msgspec import Struct
 
-from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, UNLINKED_CHILDREN
+from cluster.insight.forecast.child_job_wait_model import ASSUMED_WAIT_NOTE, UNLINKED_CHILDREN_NOTE
 from cluster.insight.forecast.dependency_graph import TrackedRun
 from cluster.insight.forecast.discrete_time_model import Answer, ModelInput, QueueProjection, run
 from cluster.insight.forecast.simulation_input import ForecastInput
 
-SEARCH_S = 2.0  # CPU time limit of the search for more slots
+SEARCH_CPU_S = 2.0  # CPU time limit of the search for more slots
 SEARCH_TIMEOUT_S = 10.0  # wall time limit on a busy machine; the whole request times out at 20 s
-MORE_MAX = 20  # search up to this multiple of the current slots
-LAST_PART = 4  # growth is measured over the last quarter of the horizon
+SLOT_FACTOR_MAX = 20  # search up to this multiple of the current slots
+GROWTH_WINDOW_DIVISOR = 4  # growth is measured over the last quarter of the horizon
 # widens the margin, as a few days miss the longest run times; calibrated by simulation
-UNSEEN = 1.8
+TAIL_MARGIN_FACTOR = 1.8
 HOUR_MS = 3_600_000
 
 
@@ -77,132 +77,137 @@ class ForecastResult(Struct, array_like=True):
     workers_change: bool = False  # the number of workers usually changes within the horizon
 
 
-Fits = Callable[[Answer], bool]
+Goal = Callable[[Answer], bool]
 
 
 def run_forecast(forecast_input: ForecastInput, now_ms: int) -> ForecastResult:
     """Runs the simulation and returns a self-contained result."""
-    outlook = forecast_input.outlook
-    more, uncertainties = _SlotSearch(outlook), Uncertainties(forecast_input)
-    answer = more.answer
+    model_input = forecast_input.model_input
+    slot_search, uncertainties = _SlotSearch(model_input), Uncertainties(forecast_input)
+    simulation = slot_search.baseline
     queues = [
-        _queue(forecast_input, name, course, now_ms, more, uncertainties)
-        for name, course in sorted(answer.queues.items())
+        _queue_result(forecast_input, name, projection, now_ms, slot_search, uncertainties)
+        for name, projection in sorted(simulation.queues.items())
     ]
     runs = [
-        _run(forecast_input, group, answer, now_ms, more, uncertainties)
-        for group in _grouped(forecast_input.named)
+        _run_result(forecast_input, group, simulation, now_ms, slot_search, uncertainties)
+        for group in _grouped(forecast_input.tracked_runs)
     ]
     pools: dict[str, tuple[int, int]] = {}
-    for pool in outlook.pools:
+    for pool in model_input.pools:
         if pool.name:
             workers, slots = pools.get(pool.name, (0, 0))
             pools[pool.name] = workers + pool.workers, slots + pool.slots
     return ForecastResult(
-        now_ms, outlook.horizon_ms, queues, runs, pools, forecast_input.knows_day,
+        now_ms, model_input.horizon_ms, queues, runs, pools, forecast_input.knows_day,
         forecast_input.is_cut,
-        workers_change=any(pool.changes for pool in outlook.pools),
+        workers_change=any(pool.changes for pool in model_input.pools),
     )  # fmt: skip
 
 
-def _queue(
+def _queue_result(
     forecast_input: ForecastInput,
     name: str,
-    course: QueueProjection,
+    projection: QueueProjection,
     now_ms: int,
-    more: _SlotSearch,
+    slot_search: _SlotSearch,
     uncertainties: Uncertainties,
 ) -> QueueResult:
-    waits, hours = course.waits, forecast_input.outlook.horizon_ms / HOUR_MS
-    back = len(waits) // LAST_PART
-    growth = (waits[-1] - waits[-1 - back]) / (hours * back / (len(waits) - 1))
-    held = course.held.most_common(1)
+    backlog, hours = projection.waits, forecast_input.model_input.horizon_ms / HOUR_MS
+    window = len(backlog) // GROWTH_WINDOW_DIVISOR
+    growth = (backlog[-1] - backlog[-1 - window]) / (hours * window / (len(backlog) - 1))
+    top_gate = projection.gate_counts.most_common(1)
     result = QueueResult(
         name, forecast_input.waiting[name],
-        None if course.empty_ms is None else now_ms + course.empty_ms,
-        course.most, now_ms + course.most_ms, waits, growth if waits[-1] else 0.0,
-        held[0][0] if held and course.most else "",
-        unknown=uncertainties.before(course.empty_ms, (name,)),
-        unlike=forecast_input.unlike.get(name),
+        None if projection.empty_ms is None else now_ms + projection.empty_ms,
+        projection.peak, now_ms + projection.most_ms, backlog, growth if backlog[-1] else 0.0,
+        top_gate[0][0] if top_gate and projection.peak else "",
+        unknown=uncertainties.affecting(projection.empty_ms, (name,)),
+        unlike=forecast_input.unusual_arrivals.get(name),
         delayed=_delayed(
-            forecast_input.later.get(name, {}), forecast_input.outlook.horizon_ms, len(waits)
+            forecast_input.later.get(name, {}), forecast_input.model_input.horizon_ms, len(backlog)
         ),
-        sample_warnings=uncertainties.small_sample_warnings(course.empty_ms, (name,)),
+        sample_warnings=uncertainties.small_sample_warnings(projection.empty_ms, (name,)),
     )  # fmt: skip
-    if course.empty_ms is None and course.waiting:
-        result.more_slots = more.find(name, lambda a: a.queues[name].empty_ms is not None)
+    if projection.empty_ms is None and projection.waiting:
+        result.more_slots = slot_search.find(name, lambda a: a.queues[name].empty_ms is not None)
     return result
 
 
-def _delayed(later: dict[float, int], horizon_ms: float, count: int) -> list[int]:
-    left, found = sum(later.values()), []
-    due = deque(sorted(later.items()))
+def _delayed(jobs_by_due_ms: dict[float, int], horizon_ms: float, count: int) -> list[int]:
+    remaining, counts = sum(jobs_by_due_ms.values()), []
+    due = deque(sorted(jobs_by_due_ms.items()))
     for step in range(count):
         while due and due[0][0] <= step * horizon_ms / (count - 1):
-            left -= due.popleft()[1]
-        found.append(left)
-    return found
+            remaining -= due.popleft()[1]
+        counts.append(remaining)
+    return counts
 
 
-def _is_late(each: TrackedRun, answer: Answer, horizon_ms: float) -> bool | None:
+def _is_late(tracked_run: TrackedRun, simulation: Answer, horizon_ms: float) -> bool | None:
     """Returns whether a run misses its deadline, or None if that is unknown or it has no
     deadline."""
-    ended_ms = answer.ended_ms[each.part]
-    if each.due_ms is None or each.waits_for:
+    ended_ms = simulation.ended_ms[tracked_run.part]
+    if tracked_run.due_ms is None or tracked_run.waits_for:
         return None
     if ended_ms is None:
-        return True if each.due_ms <= horizon_ms else None
-    return ended_ms > each.due_ms
+        return True if tracked_run.due_ms <= horizon_ms else None
+    return ended_ms > tracked_run.due_ms
 
 
-def _grouped(named: list[TrackedRun]) -> list[list[TrackedRun]]:
+def _grouped(tracked_runs: list[TrackedRun]) -> list[list[TrackedRun]]:
     """Groups the runs by schedule and the workflows by name."""
-    found = defaultdict[tuple[Any, ...], list[TrackedRun]](list)
-    for each in named:
-        found[each.what, each.name, each.queues, each.waits_for].append(each)
-    return [*found.values()]
+    groups = defaultdict[tuple[Any, ...], list[TrackedRun]](list)
+    for each in tracked_runs:
+        groups[each.what, each.name, each.queues, each.waits_for].append(each)
+    return [*groups.values()]
 
 
-def _first(group: list[TrackedRun], answer: Answer, horizon_ms: float) -> TrackedRun:
+def _run_to_report(group: list[TrackedRun], simulation: Answer, horizon_ms: float) -> TrackedRun:
     """Picks the run to report. For a schedule, it is the first late run, or else the next run. For
     workflows, it is the last to finish, preferring late ones."""
-    late = [each for each in group if _is_late(each, answer, horizon_ms)] or group
+    late = [each for each in group if _is_late(each, simulation, horizon_ms)] or group
     if late[0].what == "schedule":
         return late[0]
-    ended_ms = answer.ended_ms
+    ended_ms = simulation.ended_ms
     return max(late, key=lambda each: inf if (at := ended_ms[each.part]) is None else at)
 
 
-def _run(
+def _run_result(
     forecast_input: ForecastInput,
     group: list[TrackedRun],
-    answer: Answer,
+    simulation: Answer,
     now_ms: int,
-    more: _SlotSearch,
+    slot_search: _SlotSearch,
     uncertainties: Uncertainties,
 ) -> RunResult:
-    horizon_ms = forecast_input.outlook.horizon_ms
-    each = _first(group, answer, horizon_ms)
-    ended_ms = answer.ended_ms[each.part]
-    is_late = _is_late(each, answer, horizon_ms)
-    queues = (*sorted(each.needs), *each.queues)
+    horizon_ms = forecast_input.model_input.horizon_ms
+    tracked_run = _run_to_report(group, simulation, horizon_ms)
+    ended_ms = simulation.ended_ms[tracked_run.part]
+    is_late = _is_late(tracked_run, simulation, horizon_ms)
+    queues = (*sorted(tracked_run.needs), *tracked_run.queues)
     # Uncounted children make "in time" uncertain. Children that it may not wait for make "late"
     # uncertain.
-    is_open = is_late is None or (IF_IT_WAITS if is_late else UNLINKED_CHILDREN) in each.guesses
+    is_uncertain = (
+        is_late is None
+        or (ASSUMED_WAIT_NOTE if is_late else UNLINKED_CHILDREN_NOTE) in tracked_run.guesses
+    )
     result = RunResult(
-        each.what, each.name, each.queues, now_ms + each.start_ms,
-        None if ended_ms is None or each.waits_for else now_ms + ended_ms,
-        None if each.due_ms is None else now_ms + each.due_ms,
-        None if is_open else not is_late, each.waits_for,
-        unknown=uncertainties.before(ended_ms, queues),
-        workflows=len(group) if each.what == "workflow" else 0,
+        tracked_run.what, tracked_run.name, tracked_run.queues, now_ms + tracked_run.start_ms,
+        None if ended_ms is None or tracked_run.waits_for else now_ms + ended_ms,
+        None if tracked_run.due_ms is None else now_ms + tracked_run.due_ms,
+        None if is_uncertain else not is_late, tracked_run.waits_for,
+        unknown=uncertainties.affecting(ended_ms, queues),
+        workflows=len(group) if tracked_run.what == "workflow" else 0,
         sample_warnings=uncertainties.small_sample_warnings(ended_ms, queues),
-        needs=each.needs, guesses=[*each.guesses],
+        needs=tracked_run.needs, guesses=[*tracked_run.guesses],
     )  # fmt: skip
     if result.end_ms is not None:
-        result.late_ms = result.end_ms + UNSEEN * answer.later_ms[each.part]
+        result.late_ms = result.end_ms + TAIL_MARGIN_FACTOR * simulation.later_ms[tracked_run.part]
     for queue in queues if is_late else ():
-        result.more_slots = more.find(queue, lambda a: _is_late(each, a, horizon_ms) is False)
+        result.more_slots = slot_search.find(
+            queue, lambda a: _is_late(tracked_run, a, horizon_ms) is False
+        )
         if result.more_slots:
             break
     return result
@@ -210,63 +215,68 @@ def _run(
 
 class _SlotSearch:
     """Searches for the fewest additional slots that meet a goal, within a time limit. Simulations
-    are cached across searches. `answer` is the result without additional slots."""
+    are cached across searches. `baseline` is the result without additional slots."""
 
-    def __init__(self, outlook: ModelInput) -> None:
-        self._outlook = outlook
-        self._known: defaultdict[int, dict[int, Answer]] = defaultdict(dict)
-        self._end_s = time.thread_time() + SEARCH_S
-        self._late_s = time.monotonic() + SEARCH_TIMEOUT_S
-        self.answer = run(outlook)
+    def __init__(self, model_input: ModelInput) -> None:
+        self._input = model_input
+        self._cache: defaultdict[int, dict[int, Answer]] = defaultdict(dict)
+        self._cpu_deadline_s = time.thread_time() + SEARCH_CPU_S
+        self._wall_deadline_s = time.monotonic() + SEARCH_TIMEOUT_S
+        self.baseline = run(model_input)
 
     def _simulate_with(self, pool: int, slots: int) -> Answer | None:
         if not slots:
-            return self.answer
-        known = self._known[pool]
-        if slots not in known:
-            if time.thread_time() > self._end_s or time.monotonic() > self._late_s:
+            return self.baseline
+        cached = self._cache[pool]
+        if slots not in cached:
+            if (
+                time.thread_time() > self._cpu_deadline_s
+                or time.monotonic() > self._wall_deadline_s
+            ):
                 return None
-            known[slots] = run(self._outlook, {pool: slots})
-        return known[slots]
+            cached[slots] = run(self._input, {pool: slots})
+        return cached[slots]
 
-    def find(self, queue: str, fits: Fits) -> int | None:
-        """Returns the additional slots with which `fits` holds; None if none help or time ran
+    def find(self, queue: str, meets_goal: Goal) -> int | None:
+        """Returns the additional slots with which `meets_goal` holds; None if none help or time ran
         out."""
-        kinds = [kind for kind in self._outlook.kinds if kind.queue == queue and kind.pools]
+        kinds = [kind for kind in self._input.kinds if kind.queue == queue and kind.pools]
         if not kinds:
             return None
         pool = kinds[0].pools[0]
-        most = max(MORE_MAX * self._outlook.pools[pool].slots, MORE_MAX)
-        best = self._simulate_with(pool, most)
-        if best is None or not fits(best):
+        slots_max = max(SLOT_FACTOR_MAX * self._input.pools[pool].slots, SLOT_FACTOR_MAX)
+        best = self._simulate_with(pool, slots_max)
+        if best is None or not meets_goal(best):
             return None
         low, high = 0, 1
-        while high < most:
-            found = self._simulate_with(pool, high)
-            if found is None:
+        while high < slots_max:
+            trial = self._simulate_with(pool, high)
+            if trial is None:
                 return None
-            if fits(found):
+            if meets_goal(trial):
                 break
             low, high = high, high * 2
-        high = min(high, most)
+        high = min(high, slots_max)
         while high - low > max(high // 50, 1):
             middle = (low + high) // 2
-            found = self._simulate_with(pool, middle)
-            if found is None:
+            trial = self._simulate_with(pool, middle)
+            if trial is None:
                 return high
-            low, high = (low, middle) if fits(found) else (middle, high)
+            low, high = (low, middle) if meets_goal(trial) else (middle, high)
         return high
 
 
 # -- uncertainty warnings --------------------------------------------------------------------------
 # Explains why a finish time cannot be predicted, or warns that it is based on few runs.
 
-COMING = "there is less than a day of history, so the number of future jobs is unknown"
-WORKERS = (
+UNKNOWN_ARRIVALS_NOTE = (
+    "there is less than a day of history, so the number of future jobs is unknown"
+)
+UNKNOWN_WORKERS_NOTE = (
     "the set of workers changed during the last two days, so the number of future workers is "
     "unknown"
 )
-NO_RUN_TIME = (
+UNKNOWN_RUN_TIME_NOTE = (
     "the run time of {task} is not known yet: a job is counted about half a minute after it ends"
 )
 NAMED_MAX = 3  # tasks with few runs that one warning names
@@ -279,21 +289,23 @@ class Uncertainties:
     def __init__(self, forecast_input: ForecastInput) -> None:
         self._first_ms: dict[str, dict[str, float]] = {}
         for queue in forecast_input.steady:
-            self._add(queue, COMING, 0.0)
-        if forecast_input.doubts_ms:
-            for kind in forecast_input.outlook.kinds:
-                for pool in forecast_input.doubts_ms.keys() & set(kind.pools):
-                    self._add(kind.queue, WORKERS, forecast_input.doubts_ms[pool])
+            self._add(queue, UNKNOWN_ARRIVALS_NOTE, 0.0)
+        if forecast_input.uncertain_from_ms:
+            for kind in forecast_input.model_input.kinds:
+                for pool in forecast_input.uncertain_from_ms.keys() & set(kind.pools):
+                    self._add(
+                        kind.queue, UNKNOWN_WORKERS_NOTE, forecast_input.uncertain_from_ms[pool]
+                    )
         if any(forecast_input.unknown.values()):
             unknown = {
                 (queue, task) for queue, tasks in forecast_input.unknown.items() for task in tasks
             }
-            for queue, task, due_ms in _due(forecast_input, unknown):
-                self._add(queue, NO_RUN_TIME.format(task=task), due_ms)
-        self._runs = forecast_input.small_samples
+            for queue, task, due_ms in _due_jobs(forecast_input, unknown):
+                self._add(queue, UNKNOWN_RUN_TIME_NOTE.format(task=task), due_ms)
+        self._sample_sizes = forecast_input.small_samples
         self._small_sample_ms: dict[str, dict[str, float]] = {}
         for queue, task, due_ms in (
-            _due(forecast_input, forecast_input.small_samples)
+            _due_jobs(forecast_input, forecast_input.small_samples)
             if forecast_input.small_samples
             else ()
         ):
@@ -304,47 +316,49 @@ class Uncertainties:
         firsts = self._first_ms.setdefault(queue, {})
         firsts[text] = min(from_ms, firsts.get(text, from_ms))
 
-    def before(self, end_ms: float | None, queues: Iterable[str]) -> list[str]:
+    def affecting(self, end_ms: float | None, queues: Iterable[str]) -> list[str]:
         """Returns the uncertainties of these queues that affect a finish at `end_ms`."""
-        found = {
+        texts = {
             text
             for queue in queues
             for text, first_ms in self._first_ms.get(queue, {}).items()
             if end_ms is None or first_ms <= end_ms
         }
-        return sorted(found)
+        return sorted(texts)
 
     def small_sample_warnings(self, end_ms: float | None, queues: Iterable[str]) -> list[str]:
         """Returns a warning that names the tasks with too few runs that affect a finish at
         `end_ms`."""
-        found = {
-            (self._runs[queue, task], task)
+        samples = {
+            (self._sample_sizes[queue, task], task)
             for queue in queues
             for task, first_ms in self._small_sample_ms.get(queue, {}).items()
             if end_ms is None or first_ms <= end_ms
         }
-        named = [
+        phrases = [
             f"{runs:,} run{'s' if runs > 1 else ''} of {task}"
-            for runs, task in sorted(found)[:NAMED_MAX]
+            for runs, task in sorted(samples)[:NAMED_MAX]
         ]
-        return [f"the estimate rests on only {', '.join(named)}"] if named else []
+        return [f"the estimate rests on only {', '.join(phrases)}"] if phrases else []
 
 
-def _due(
-    forecast_input: ForecastInput, wanted: Container[tuple[str, str]]
+def _due_jobs(
+    forecast_input: ForecastInput, wanted_lanes: Container[tuple[str, str]]
 ) -> Iterator[tuple[str, str, float]]:
-    """Yields (queue, task, due time) for the jobs in the `wanted` lanes. Omits waiting jobs that
-    are paused or that no worker accepts, because they hold no slot."""
-    outlook = forecast_input.outlook
+    """Yields (queue, task, due time) for the jobs in the `wanted_lanes` lanes. Omits waiting jobs
+    that are paused or that no worker accepts, because they hold no slot."""
+    model_input = forecast_input.model_input
     lanes = {
-        number: (kind.queue, kind.task)
-        for number, kind in enumerate(outlook.kinds)
-        if (kind.queue, kind.task) in wanted
+        kind_index: (kind.queue, kind.task)
+        for kind_index, kind in enumerate(model_input.kinds)
+        if (kind.queue, kind.task) in wanted_lanes
     }
-    due = [(each.kind, each.due_ms) for each in outlook.lots]
-    due += [(kind, part.due_ms) for part in outlook.parts for kind, _ in part.lots]
-    due = [(number, due_ms) for number, due_ms in due if not outlook.kinds[number].gate]
-    due += [(each.kind, 0.0) for each in outlook.running]
-    for number, due_ms in due:
-        if number in lanes:
-            yield *lanes[number], due_ms
+    due = [(each.kind, each.due_ms) for each in model_input.cohorts]
+    due += [(kind, part.due_ms) for part in model_input.parts for kind, _ in part.cohorts]
+    due = [
+        (kind_index, due_ms) for kind_index, due_ms in due if not model_input.kinds[kind_index].gate
+    ]
+    due += [(each.kind, 0.0) for each in model_input.running]
+    for kind_index, due_ms in due:
+        if kind_index in lanes:
+            yield *lanes[kind_index], due_ms

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS
 from cluster.history.worker_counts import Queues, WorkerCount
 from cluster.insight.forecast.discrete_time_model import Pool
-from cluster.insight.scaling.recommendation_service import names_of
+from cluster.insight.scaling.recommendation_service import pool_names
 from cluster.insight.scaling.worker_pools import LabelledPools
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.shared_value_types import WorkerSpec
@@ -36,14 +36,14 @@ class RequestedSize(NamedTuple):
 
 
 class Viewer(NamedTuple):
-    """The caller's visibility. A pool is visible if `sees` includes all its queues (None means
-    all). Names are shown without the tenant's `prefix`."""
+    """The caller's visibility. A pool is visible if `visible_queues` includes all its queues (None
+    means all). Names are shown without the tenant's `prefix`."""
 
-    sees: QueueSet | None = None
+    visible_queues: QueueSet | None = None
     prefix: str = ""
 
 
-ANYBODY = Viewer()
+UNRESTRICTED_VIEWER = Viewer()
 
 
 class WorkerGroup(NamedTuple):
@@ -57,15 +57,17 @@ class WorkerGroup(NamedTuple):
     rows: list[WorkerRow]
     slots: int = 0  # slots per worker, for workers that are expected back
 
-    def accepts(self, queue: str, task: str, wants: Wants | None) -> bool:
-        is_asked = task in self.tasks and (queue in self.queues or "*" in self.queues)
-        return is_asked and (wants is None or meets_requirements(self.labels, wants))
+    def accepts(self, queue: str, task: str, requirements: Wants | None) -> bool:
+        serves_lane = task in self.tasks and (queue in self.queues or "*" in self.queues)
+        return serves_lane and (
+            requirements is None or meets_requirements(self.labels, requirements)
+        )
 
-    def jobs_that_fit(self, wants: Wants) -> int:
+    def jobs_that_fit(self, requirements: Wants) -> int:
         """Returns how many jobs with these resource needs fit on these workers at once."""
         fitting = [
             offered_amount(self.labels, name) // amount
-            for name, amount in wants.resources
+            for name, amount in requirements.resources
             if amount
         ]
         return min(fitting, default=0) * max(len(self.rows), 1)
@@ -73,71 +75,73 @@ class WorkerGroup(NamedTuple):
 
 class ForecastPools:
     """The pools of non-draining workers. Pools in `wanted` are resized, and the others follow their
-    daily pattern. `doubts_ms` has the time from which a pool's size is unknown."""
+    daily pattern. `uncertain_from_ms` has the time from which a pool's size is unknown."""
 
     def __init__(
         self,
         state: State,
-        shifts: PoolSizePredictor,
+        size_predictor: PoolSizePredictor,
         horizon_ms: float,
-        wanted: Sequence[RequestedSize] = (),
-        viewer: Viewer = ANYBODY,
+        pool_sizes: Sequence[RequestedSize] = (),
+        viewer: Viewer = UNRESTRICTED_VIEWER,
     ) -> None:  # fmt: skip
         rows = [row for row in state.tables.workers.values() if not row.draining]
         labelled, keys = LabelledPools(state), dict.fromkeys(pool_of(row.spec) for row in rows)
         for pool in keys:
             labelled.add(pool)
         names = _names({labelled.pool(each) for each in keys}, viewer)
-        found: dict[tuple[object, ...], WorkerGroup] = {}
-        is_placed = bool(state.tables.job_keys.placed)
+        groups_by_key: dict[tuple[object, ...], WorkerGroup] = {}
+        has_requirements = bool(state.tables.job_keys.sets_with_requirements)
         for row in rows:
             spec, pool = row.spec, pool_of(row.spec)
             # Labels matter only if some job has worker requirements.
-            labels = spec.labels if is_placed else {}
+            labels = spec.labels if has_requirements else {}
             key = (pool, spec.tasks, *sorted(labels.items()))
-            if key not in found:
-                found[key] = WorkerGroup(
+            if key not in groups_by_key:
+                groups_by_key[key] = WorkerGroup(
                     names.get(labelled.pool(pool), ""), spec.queues, spec.tasks, labels, []
                 )
-            found[key].rows.append(row)
-        self.groups = [*found.values()]
-        self.of_worker = {
-            row.id: place for place, group in enumerate(self.groups) for row in group.rows
+            groups_by_key[key].rows.append(row)
+        self.groups = [*groups_by_key.values()]
+        self.pool_by_worker = {
+            row.id: index for index, group in enumerate(self.groups) for row in group.rows
         }
-        factors = self._factors(wanted)
+        factors = self._factors(pool_sizes)
         self.groups += (
             []
-            if wanted
+            if pool_sizes
             else _groups_of_departed_workers(state, {group.queues for group in self.groups})
         )
-        present = Counter[Queues]()
+        workers_by_queues = Counter[Queues]()
         for group in self.groups:
-            present[group.queues] += len(group.rows)
-        self.doubts_ms: dict[int, float] = {}
+            workers_by_queues[group.queues] += len(group.rows)
+        self.uncertain_from_ms: dict[int, float] = {}
         self.pools: list[Pool] = []
-        for place, group in enumerate(self.groups):
+        for index, group in enumerate(self.groups):
             slots, workers = sum(row.spec.slots for row in group.rows), len(group.rows)
-            if place in factors:
-                slots, workers = round(slots * factors[place]), round(workers * factors[place])
+            if index in factors:
+                slots, workers = round(slots * factors[index]), round(workers * factors[index])
                 self.pools.append(Pool(group.name, slots, workers))
                 continue
-            there = present[group.queues]
-            shift = shifts.of(group.queues, there, horizon_ms)
-            if shift.doubt_ms is not None:
-                self.doubts_ms[place] = shift.doubt_ms
-            each = slots / there if there else group.slots
-            changes = tuple((at_ms, count * each) for at_ms, count in shift.changes)
+            current_workers = workers_by_queues[group.queues]
+            prediction = size_predictor.predict(group.queues, current_workers, horizon_ms)
+            if prediction.uncertain_from_ms is not None:
+                self.uncertain_from_ms[index] = prediction.uncertain_from_ms
+            each = slots / current_workers if current_workers else group.slots
+            changes = tuple((at_ms, count * each) for at_ms, count in prediction.changes)
             self.pools.append(Pool(group.name, slots, workers, changes))
 
-    def _factors(self, wanted: Sequence[RequestedSize]) -> dict[int, float]:
+    def _factors(self, pool_sizes: Sequence[RequestedSize]) -> dict[int, float]:
         """Returns the scale factor for each resized group of workers, by index."""
         factors: dict[int, float] = {}
-        named = [place for place, group in enumerate(self.groups) if group.name]
-        for pool, workers in sorted(wanted):
-            places = [place for place in named if pool in ("", self.groups[place].name)]
-            there = sum(len(self.groups[place].rows) for place in places)
-            if not there:
-                known = ", ".join(sorted({self.groups[place].name for place in named})[:NAMED_MAX])
+        visible = [index for index, group in enumerate(self.groups) if group.name]
+        for pool, workers in sorted(pool_sizes):
+            indexes = [index for index in visible if pool in ("", self.groups[index].name)]
+            current_workers = sum(len(self.groups[index].rows) for index in indexes)
+            if not current_workers:
+                known = ", ".join(
+                    sorted({self.groups[index].name for index in visible})[:NAMED_MAX]
+                )
                 if not known:
                     raise UnknownPoolError(
                         "the forecast cannot be made, because no worker is there to model "
@@ -146,41 +150,41 @@ class ForecastPools:
                 raise UnknownPoolError(
                     f"Cannot forecast pool {pool}, because it has no workers. Known pools: {known}"
                 )
-            factors.update(dict.fromkeys(places, workers / there))
+            factors.update(dict.fromkeys(indexes, workers / current_workers))
         return factors
 
-    def takers(self, queue: str, task: str, wants: Wants | None) -> list[int]:
+    def accepting_pools(self, queue: str, task: str, requirements: Wants | None) -> list[int]:
         """Returns the indexes of the pools that accept such jobs, most specialised first."""
-        found = [
+        indexes = [
             n
             for n, group in enumerate(self.groups)
-            if (group.rows or self.pools[n].changes) and group.accepts(queue, task, wants)
+            if (group.rows or self.pools[n].changes) and group.accepts(queue, task, requirements)
         ]
         groups = self.groups
-        found.sort(key=lambda n: ("*" in groups[n].queues, len(groups[n].queues)))
-        return found
+        indexes.sort(key=lambda n: ("*" in groups[n].queues, len(groups[n].queues)))
+        return indexes
 
 
 def _groups_of_departed_workers(state: State, present: Set[Queues]) -> Iterator[WorkerGroup]:
     """Yields a group for each set of queues that no worker serves now, modelled on its last
     worker."""
-    found: dict[Queues, WorkerSpec] = {}
-    for past in state.tables[PastPools].rows():
-        found[past.spec.queues] = past.spec
-    for queues in found.keys() - present:
-        spec = found[queues]
+    last_specs: dict[Queues, WorkerSpec] = {}
+    for past_pool in state.tables[PastPools].rows():
+        last_specs[past_pool.spec.queues] = past_pool.spec
+    for queues in last_specs.keys() - present:
+        spec = last_specs[queues]
         yield WorkerGroup("", queues, spec.tasks, spec.labels, [], spec.slots)
 
 
 def _names(pools: Iterable[PoolKey], viewer: Viewer) -> dict[PoolKey, str]:
     """Returns the names of the visible pools, as `/v1/scaling` gives them."""
-    known = {
+    visible_pools = {
         (label, tuple(queue.removeprefix(viewer.prefix) for queue in queues), tasks): pool
         for pool in pools
         for label, queues, tasks in [pool]
-        if viewer.sees is None or all(map(viewer.sees.have, queues))
+        if viewer.visible_queues is None or all(map(viewer.visible_queues.includes, queues))
     }
-    return {known[key]: name for key, name in names_of(known).items()}
+    return {visible_pools[key]: name for key, name in pool_names(visible_pools).items()}
 
 
 # -- worker count prediction -----------------------------------------------------------------------
@@ -191,15 +195,15 @@ def _names(pools: Iterable[PoolKey], viewer: Viewer) -> dict[PoolKey, str]:
 STEP_MS = 600_000
 SIMILAR_RATIO = 2.0  # two days whose counts differ by more than this factor disagree
 # the days must disagree this long; a slightly late start is tolerated
-DOUBT_STEPS = HOUR_MS // STEP_MS
+DISAGREEMENT_STEPS = HOUR_MS // STEP_MS
 
 
 class PoolSizeForecast(NamedTuple):
-    """The predicted size of a pool. `changes` are (ms from now, workers). `doubt_ms` is the time
-    from which the last two days disagree, or None."""
+    """The predicted size of a pool. `changes` are (ms from now, workers). `uncertain_from_ms` is
+    the time from which the last two days disagree, or None."""
 
     changes: tuple[tuple[float, float], ...] = ()
-    doubt_ms: float | None = None
+    uncertain_from_ms: float | None = None
 
 
 class PoolSizePredictor:
@@ -207,41 +211,51 @@ class PoolSizePredictor:
 
     def __init__(self, counts: Iterable[WorkerCount], now_ms: int) -> None:
         self._now_ms = now_ms
-        self._known = [
-            (at_ms, {each.queues: each.workers for each in some})
-            for at_ms, some in groupby(counts, attrgetter("at_ms"))
+        self._samples = [
+            (at_ms, {each.queues: each.workers for each in pool_counts})
+            for at_ms, pool_counts in groupby(counts, attrgetter("at_ms"))
         ]
 
     @property
-    def knows_day(self) -> bool:
+    def has_full_day(self) -> bool:
         """Whether the data covers at least 24 hours."""
-        return bool(self._known) and self._known[0][0] <= self._now_ms - DAY_MS
+        return bool(self._samples) and self._samples[0][0] <= self._now_ms - DAY_MS
 
-    def _at(self, at_ms: float, queues: Queues) -> int | None:
+    def _workers_at(self, at_ms: float, queues: Queues) -> int | None:
         """Returns the number of workers for these queues at a past time, or None if unknown."""
-        place = bisect_right(self._known, at_ms, key=lambda known: known[0])
-        return self._known[place - 1][1].get(queues, 0) if place else None
+        position = bisect_right(self._samples, at_ms, key=lambda sample: sample[0])
+        return self._samples[position - 1][1].get(queues, 0) if position else None
 
-    def of(self, queues: Queues, present: int, horizon_ms: float) -> PoolSizeForecast:
-        """Predicts the size of the pool for `queues`, which has `present` workers now."""
-        if not self.knows_day:
+    def predict(self, queues: Queues, current_workers: int, horizon_ms: float) -> PoolSizeForecast:
+        """Predicts the size of the pool for `queues`, which has `current_workers` workers now."""
+        if not self.has_full_day:
             return PoolSizeForecast()
-        before = self._at(self._now_ms - DAY_MS, queues)
-        factor = present / before if present and before else 1.0
-        changes, last, unlike = list[tuple[float, float]](), float(present), 0
+        yesterday = self._workers_at(self._now_ms - DAY_MS, queues)
+        factor = current_workers / yesterday if current_workers and yesterday else 1.0
+        changes, previous_workers, disagreeing_steps = (
+            list[tuple[float, float]](),
+            float(current_workers),
+            0,
+        )
         for step in range(1, int(horizon_ms // STEP_MS) + 1):
             after_ms = step * STEP_MS
             then_ms = self._now_ms + after_ms - DAY_MS * (1 + (after_ms - 1) // DAY_MS)
-            one, other = self._at(then_ms, queues) or 0, self._at(then_ms - DAY_MS, queues)
-            low, high = sorted((one, one if other is None else other))
-            unlike = unlike + 1 if high > SIMILAR_RATIO * low else 0
-            if unlike == DOUBT_STEPS:
-                doubt_ms = float(after_ms - (unlike - 1) * STEP_MS)
+            latest_count, earlier_count = (
+                self._workers_at(then_ms, queues) or 0,
+                self._workers_at(then_ms - DAY_MS, queues),
+            )
+            low, high = sorted(
+                (latest_count, latest_count if earlier_count is None else earlier_count)
+            )
+            disagreeing_steps = disagreeing_steps + 1 if high > SIMILAR_RATIO * low else 0
+            if disagreeing_steps == DISAGREEMENT_STEPS:
+                uncertain_from_ms = float(after_ms - (disagreeing_steps - 1) * STEP_MS)
                 return PoolSizeForecast(
-                    tuple(each for each in changes if each[0] < doubt_ms), doubt_ms
+                    tuple(each for each in changes if each[0] < uncertain_from_ms),
+                    uncertain_from_ms,
                 )
             workers = (low + high) / 2 * factor
-            if workers != last:
+            if workers != previous_workers:
                 changes.append((float(after_ms), workers))
-                last = workers
+                previous_workers = workers
         return PoolSizeForecast(tuple(changes))

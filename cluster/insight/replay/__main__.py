@@ -23,11 +23,11 @@ from quorate.wire.parsing.timestamp_or_time_of_day import MomentError, past_mome
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from .anonymize_log import Masks
-from .bisect import BisectResult, Range, find
+from .bisect import BisectResult, TimeRange, find
 from .condition_language import ConditionError, parse_condition
 from .incident_file import default_condition, export, unpack
-from .operator_actions import OperatorAction, words_of
-from .recorded_log import IdlePeriod, RecordedLog, leading_to, open_record, with_quiet_end
+from .operator_actions import OperatorAction, describe_action
+from .recorded_log import IdlePeriod, RecordedLog, open_recorded_log, with_backup, with_idle_end
 from .upgrade_rehearsal import DigestMark, rehearse
 
 
@@ -51,41 +51,43 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python -m cluster.insight.replay", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    search = commands.add_parser(
+    bisect_parser = commands.add_parser(
         "bisect", help="replay the Raft log to find the entry at which a condition became true"
     )
-    search.set_defaults(run=_bisect)
-    search.add_argument("--until", required=True)
-    save = commands.add_parser(
+    bisect_parser.set_defaults(run=_bisect)
+    bisect_parser.add_argument("--until", required=True)
+    export_parser = commands.add_parser(
         "export", help="save the Raft log around a problem to a file, so that it can be replayed"
     )
-    save.set_defaults(run=_export)
-    save.add_argument(
+    export_parser.set_defaults(run=_export)
+    export_parser.add_argument(
         "--until",
         help="the problem to record, as a condition such as 'oldest(mail) > 5m'; by default, "
         "the worst problem found",
     )
-    save.add_argument("--into", required=True, type=Path)
-    save.add_argument("--open", action="store_true")
-    again = commands.add_parser(
+    export_parser.add_argument("--into", required=True, type=Path)
+    export_parser.add_argument("--open", action="store_true")
+    run_parser = commands.add_parser(
         "run", help="replay an exported log recording, and check whether its problem still occurs"
     )
-    again.set_defaults(run=_run)
-    again.add_argument("file", type=Path)
-    ahead = commands.add_parser(
+    run_parser.set_defaults(run=_run)
+    run_parser.add_argument("file", type=Path)
+    rehearse_parser = commands.add_parser(
         "rehearse",
         help="before an upgrade, check that this release replays the Raft log with the same "
         "results",
     )
-    ahead.set_defaults(run=_rehearse)
-    ahead.add_argument("data", help="a node's data folder, or backups with their log")
-    ahead.add_argument(
+    rehearse_parser.set_defaults(run=_rehearse)
+    rehearse_parser.add_argument("data", help="a node's data folder, or backups with their log")
+    rehearse_parser.add_argument(
         "--marks",
         default="[]",
         help="the nodes' state digests to compare the replayed state with, as JSON",
     )
-    ahead.add_argument("--state", help="a later backup to compare the replayed state with")
-    for each in (search, save):
+    rehearse_parser.add_argument(
+        "--state", help="a later backup to compare the replayed state with"
+    )
+    for each in (bisect_parser, export_parser):
         text = (
             "a node's data folder, or backups with their log; if omitted, only the arguments "
             "are checked"
@@ -98,62 +100,62 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _range(args: argparse.Namespace) -> Range:
+def _range(args: argparse.Namespace) -> TimeRange:
     """Validates the condition and returns the requested time range."""
     if args.until is not None:
         parse_condition(args.until)
-    from_ms = _ms(args.since) if args.since else 0.0
-    to_ms = _ms(args.to) if args.to else float("inf")
+    from_ms = _parse_time_ms(args.since) if args.since else 0.0
+    to_ms = _parse_time_ms(args.to) if args.to else float("inf")
     if from_ms >= to_ms:
         raise MomentError(f"--from {args.since} is not before --to {args.to}")
-    return Range(from_ms, to_ms)
+    return TimeRange(from_ms, to_ms)
 
 
-def _ms(text: str) -> int:
+def _parse_time_ms(text: str) -> int:
     return round(past_moment(text).timestamp() * 1000)
 
 
-def _open_log(args: argparse.Namespace, wanted: Range, scratch: Path) -> RecordedLog:
+def _open_log(args: argparse.Namespace, time_range: TimeRange, scratch: Path) -> RecordedLog:
     """Opens the log. Raises BackupError if that fails or the log starts after the range."""
-    record = open_record(args.data, scratch)
-    oldest = record.starts[0].at_ms
-    if wanted.to_ms < oldest:
+    recorded_log = open_recorded_log(args.data, scratch)
+    oldest = recorded_log.starts[0].at_ms
+    if time_range.to_ms < oldest:
         raise BackupError(
-            f"{record.where} reaches back to {utc(oldest)} only, which is after the requested "
-            "time range: give a folder of backups with their log"
+            f"{recorded_log.where} reaches back to {utc(oldest)} only, which is after the "
+            "requested time range: give a folder of backups with their log"
         )
-    return with_quiet_end(record, wanted.to_ms, IdlePeriod(*args.quiet))
+    return with_idle_end(recorded_log, time_range.to_ms, IdlePeriod(*args.quiet))
 
 
 def _bisect(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
-    wanted = _range(args)
+    time_range = _range(args)
     if args.data is None:
         return {}, 0
-    record = _open_log(args, wanted, scratch)
-    result = search_result(record, args.until, wanted)
+    recorded_log = _open_log(args, time_range, scratch)
+    result = search_result(recorded_log, args.until, time_range)
     return result, int(not result["found"])
 
 
 def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
-    wanted = _range(args)
-    _require_place(args.into)
+    time_range = _range(args)
+    _require_output_path(args.into)
     if args.data is None:
         return {}, 0
-    record = _open_log(args, wanted, scratch)
+    recorded_log = _open_log(args, time_range, scratch)
     masks = None if args.open else Masks()
-    until = args.until or default_condition(record, wanted)
-    incident = export(record, until, wanted, args.into, scratch, masks)
+    until = args.until or default_condition(recorded_log, time_range)
+    incident = export(recorded_log, until, time_range, args.into, scratch, masks)
     with OwnFolder("quorate-past-") as folder:
         result = replay_incident(args.into, folder)
     return {
         "to_file": str(args.into),
         **msgspec.to_builtins(incident),
         "shows_it": _reproduces(result),
-        "log_from": utc(record.starts[0].at_ms),
+        "log_from": utc(recorded_log.starts[0].at_ms),
     }, 0
 
 
-def _require_place(file: Path) -> None:
+def _require_output_path(file: Path) -> None:
     """Raises BackupError early if the output file cannot be written."""
     if file.is_dir():
         raise BackupError(f"the output path {file} is a folder: name a file in it")
@@ -174,13 +176,13 @@ def _run(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
 
 def _rehearse(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
     marks = msgspec.json.decode(args.marks, type=list[DigestMark])
-    record = open_record(args.data, scratch)
+    recorded_log = open_recorded_log(args.data, scratch)
     if args.state:
-        record = leading_to(record, args.state, scratch)
-    found = rehearse(record, marks)
-    result = msgspec.to_builtins(found)
-    result |= {"good": found.is_good, "level_known": HIGHEST_LEVEL, "at": utc(found.at_ms)}
-    return result, int(not found.is_good)
+        recorded_log = with_backup(recorded_log, args.state, scratch)
+    rehearsal = rehearse(recorded_log, marks)
+    result = msgspec.to_builtins(rehearsal)
+    result |= {"good": rehearsal.is_good, "level_known": HIGHEST_LEVEL, "at": utc(rehearsal.at_ms)}
+    return result, int(not rehearsal.is_good)
 
 
 def _reproduces(result: dict[str, Any]) -> bool:
@@ -191,51 +193,56 @@ def replay_incident(file: Path, scratch: Path) -> dict[str, Any]:
     """Replays an incident file and reports whether its condition still occurs with this release,
     which may have fixed it. Raises BackupError."""
     incident, folder = unpack(file, scratch)
-    differs: list[int] = []
-    record = open_record(str(folder), scratch)._replace(is_strict=False, differs=differs)
-    result = search_result(record, incident.until, Range(0, float("inf")))
-    return result | {"release": incident.release, "differs_from": differs[0] if differs else None}
+    mismatched_indexes: list[int] = []
+    recorded_log = open_recorded_log(str(folder), scratch)._replace(
+        is_strict=False, differs=mismatched_indexes
+    )
+    result = search_result(recorded_log, incident.until, TimeRange(0, float("inf")))
+    return result | {
+        "release": incident.release,
+        "differs_from": mismatched_indexes[0] if mismatched_indexes else None,
+    }
 
 
-def search_result(record: RecordedLog, until: str, wanted: Range) -> dict[str, Any]:
-    """Searches the log and returns the JSON result. It has `found`, or `already_at` if the
+def search_result(recorded_log: RecordedLog, until: str, time_range: TimeRange) -> dict[str, Any]:
+    """Searches the log and returns the JSON result. It has `outcome`, or `already_at` if the
     condition held from the start."""
-    found = find(record, until, wanted)
-    result: dict[str, Any] = {"until": until, "log_from": utc(record.starts[0].at_ms)}
-    if isinstance(found, BisectResult):
+    outcome = find(recorded_log, until, time_range)
+    result: dict[str, Any] = {"until": until, "log_from": utc(recorded_log.starts[0].at_ms)}
+    if isinstance(outcome, BisectResult):
         return result | {
             "found": True,
             "already_at": None,
-            "at": utc(found.at_ms),
-            "index": found.index,
-            "times": found.times,
-            "first_at": utc(found.first_ms),
-            "did": [_act_json(act) for act in found.did],
-            "before": [_act_json(act) for act in found.before],
-            "submitted": [each._asdict() for each in found.arrived],
+            "at": utc(outcome.at_ms),
+            "index": outcome.index,
+            "times": outcome.times,
+            "first_at": utc(outcome.first_ms),
+            "did": [_action_json(action) for action in outcome.did],
+            "before": [_action_json(action) for action in outcome.before],
+            "submitted": [each._asdict() for each in outcome.arrived],
         }
-    since = utc(found.already_ms) if found.already_ms else None
-    before = [_act_json(act) for act in found.before]
-    if wanted.from_ms > record.starts[0].at_ms:
-        result["looked_from"] = utc(round(wanted.from_ms))
+    since = utc(outcome.already_ms) if outcome.already_ms else None
+    before = [_action_json(action) for action in outcome.before]
+    if time_range.from_ms > recorded_log.starts[0].at_ms:
+        result["looked_from"] = utc(round(time_range.from_ms))
     return result | {
         "found": False,
         "already_at": since,
         "before": before,
-        "alike": found.similar_names,
+        "alike": outcome.similar_names,
     }
 
 
-def _act_json(act: OperatorAction) -> dict[str, Any]:
+def _action_json(action: OperatorAction) -> dict[str, Any]:
     return {
-        "at": utc(act.at_ms),
-        "by": act.by or None,
-        "what": words_of(act),
-        "index": act.index or None,
-        "action": act.action,
-        "target": act.target,
-        "before": act.before,
-        "after": act.after,
+        "at": utc(action.at_ms),
+        "by": action.by or None,
+        "what": describe_action(action),
+        "index": action.index or None,
+        "action": action.action,
+        "target": action.target,
+        "before": action.before,
+        "after": action.after,
     }
 
 

@@ -24,13 +24,13 @@ from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.cells import CopyDirectory
 from cluster.machine.commands import Batch, Unreadable, decode_command
 from cluster.machine.jobs.commands import ChangeJob, Remade
-from cluster.machine.jobs.created_by_tag import MARK
+from cluster.machine.jobs.created_by_tag import CREATOR_TAG_PREFIX
 from cluster.machine.jobs.storage.snapshot_columns import NUMBER_FIELDS, joined_payloads
 
 T = TypeVar("T")
 
 # Fields that stay unmasked, because they hold settings that the state machine or a reader needs.
-OPEN = {
+UNMASKED_FIELDS = {
     "action", "calendars", "catchup", "comparison", "cron", "ended", "error_type", "fair_by",
     "gap", "kind", "lane", "missed", "names", "on", "on_holiday", "outcome", "outside", "overlap",
     "protocol", "queue", "queues", "release", "releases", "repeat", "role", "schedule_id",
@@ -38,12 +38,12 @@ OPEN = {
     "watch",
 }  # fmt: skip
 # Types whose `name` is that of a queue, a task, a kind of key or a calendar, and stays unmasked.
-NAMED = (
+UNMASKED_NAME_TYPES = (
     "Breaker", "CalendarEntry", "Control", "DeleteCalendar", "JobKey", "JobSpec", "Limit", "Owed",
     "PutCalendar", "SetBreaker", "SetControl", "SetLimit",
 )  # fmt: skip
-OPEN_IN = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id")} | {
-    *((kind, "name") for kind in NAMED),
+UNMASKED_TYPE_FIELDS = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id")} | {
+    *((kind, "name") for kind in UNMASKED_NAME_TYPES),
     *((kind, "reason") for kind in ("Missed", "ScheduleEvent", "PutSchedule", "PutLinkedSchedule")),
     *((kind, "name") for kind in ("Cell", "Identity", "PutCell")),
     *((kind, "parent") for kind in ("Cell", "PutCell")),
@@ -54,24 +54,32 @@ OPEN_IN = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id
     ("PutOpenSchedule", "reason"),
     ("PutPipelineSchedule", "reason"),
 }
-NO_TEXT = {*NUMBER_FIELDS, ("MixedGroup", "priorities")}
+NUMERIC_FIELDS = {*NUMBER_FIELDS, ("MixedGroup", "priorities")}
 # Prefixes of audit targets whose names stay unmasked.
-SHOWN = ("limit of queue ", "limit of task ", "queue ", "task ", "schedule ", "job ", "jobs ")
+UNMASKED_TARGET_PREFIXES = (
+    "limit of queue ",
+    "limit of task ",
+    "queue ",
+    "task ",
+    "schedule ",
+    "job ",
+    "jobs ",
+)
 
 WORD = re.compile(rb'\\(?:u[0-9a-fA-F]{4}|.)|[^\s{}\[\]():,."\\*-]+', re.DOTALL)
-FOREIGN = re.compile(r"[^\0-\x7f]+")
+NON_ASCII = re.compile(r"[^\0-\x7f]+")
 TEMPLATE = re.compile(r"(template:)(.+)(@\d+)")
 ESCAPED = b"\\"
 LITERALS = frozenset((b"true", b"false", b"null"))
 LETTERS = b"abcdefghijklmnopqrstuvwxyz"
-CAPITALS = LETTERS + LETTERS.upper()
+MIXED_CASE_LETTERS = LETTERS + LETTERS.upper()
 DIGITS = b"123456789"
 TO_LETTERS, TO_DIGITS = (
     bytes(some[byte % len(some)] for byte in range(256)) for some in (LETTERS, DIGITS)
 )
-SHORT = 12  # longer words are not checked for collisions
-TRIES = 16
-ROUNDS = 4
+SHORT_WORD_MAX = 12  # longer words are not checked for collisions
+PSEUDONYM_TRIES = 16
+FEISTEL_ROUNDS = 4
 
 
 class Masks:
@@ -84,9 +92,9 @@ class Masks:
         self.tenants = set(tenants)
         self.version_of: Callable[[int, int], int] = lambda job_id, version: version
         self._key = secrets.token_bytes(32)
-        self._short: dict[bytes, bytes] = {}
-        self._taken: set[bytes] = set()
-        self._last = b"", b""  # many jobs in a row often have the same payload
+        self._short_pseudonyms: dict[bytes, bytes] = {}
+        self._used_pseudonyms: set[bytes] = set()
+        self._last_masked = b"", b""  # many jobs in a row often have the same payload
 
     def learn_tenants(self, batch: Batch) -> None:
         """Learns the names of the tenants that a batch creates."""
@@ -104,72 +112,76 @@ class Masks:
                 self.tenants.add(command.tenant)
 
     def data(self, value: bytes) -> bytes:
-        if value != self._last[0]:
-            self._last = value, WORD.sub(self._replaced, value)
-        return self._last[1]
+        if value != self._last_masked[0]:
+            self._last_masked = value, WORD.sub(self._mask_word, value)
+        return self._last_masked[1]
 
     def text(self, value: str) -> str:
-        if value.startswith(MARK):  # a tag that names a job's submitter
-            return MARK + self.text(value.removeprefix(MARK))
+        if value.startswith(CREATOR_TAG_PREFIX):  # a tag that names a job's submitter
+            return CREATOR_TAG_PREFIX + self.text(value.removeprefix(CREATOR_TAG_PREFIX))
         # a tag with a job's template and version
-        if (made := TEMPLATE.fullmatch(value)) is not None:
-            return f"{made[1]}{self.text(made[2])}{made[3]}"
-        return self.data(FOREIGN.sub(self._ascii, value).encode()).decode()
+        if (match := TEMPLATE.fullmatch(value)) is not None:
+            return f"{match[1]}{self.text(match[2])}{match[3]}"
+        return self.data(NON_ASCII.sub(self._mask_non_ascii, value).encode()).decode()
 
-    def _ascii(self, found: re.Match[str]) -> str:
+    def _mask_non_ascii(self, match: re.Match[str]) -> str:
         """Replaces non-ASCII text with ASCII letters, preserving the number of characters."""
-        return self._pseudonym(found[0].encode(errors="replace"), 0).decode()[: len(found[0])]
+        return self._pseudonym(match[0].encode(errors="replace"), 0).decode()[: len(match[0])]
 
     def name(self, value: str) -> str:
         """Masks only the tenant prefix of a queue, task or schedule name."""
         tenant, dot, rest = value.partition(".")
         return f"{self.text(tenant)}.{rest}" if dot and tenant in self.tenants else value
 
-    def _replaced(self, found: re.Match[bytes]) -> bytes:
-        word = found[0]
+    def _mask_word(self, match: re.Match[bytes]) -> bytes:
+        word = match[0]
         if word in LITERALS or (word.startswith(ESCAPED) and len(word) == 2):
             return word
         if word.startswith(ESCAPED):
             return b"\\u0061"
-        if len(word) > SHORT:
+        if len(word) > SHORT_WORD_MAX:
             return self._pseudonym(word, 0)
-        known = self._short.get(word)
-        if known is None and word.isdigit():
-            known = self._short[word] = self._number(word)
-        if known is None:
-            tried = (self._pseudonym(word, turn) for turn in range(TRIES))
+        pseudonym = self._short_pseudonyms.get(word)
+        if pseudonym is None and word.isdigit():
+            pseudonym = self._short_pseudonyms[word] = self._mask_number(word)
+        if pseudonym is None:
+            candidates = (self._pseudonym(word, attempt) for attempt in range(PSEUDONYM_TRIES))
             # fallback when most short words are taken
-            left = map(bytes, product(CAPITALS, repeat=len(word)))
-            free = (each for each in chain(tried, left) if each not in self._taken)
-            known = next(free, None) or self._pseudonym(word, 0)
-            self._short[word] = known
-            self._taken.add(known)
-        return known
+            fallbacks = map(bytes, product(MIXED_CASE_LETTERS, repeat=len(word)))
+            unused = (
+                each for each in chain(candidates, fallbacks) if each not in self._used_pseudonyms
+            )
+            pseudonym = next(unused, None) or self._pseudonym(word, 0)
+            self._short_pseudonyms[word] = pseudonym
+            self._used_pseudonyms.add(pseudonym)
+        return pseudonym
 
-    def _number(self, word: bytes) -> bytes:
+    def _mask_number(self, word: bytes) -> bytes:
         """Maps a number to another with as many digits. Data often has whole ranges of numbers, so
         the mapping is a permutation: a Feistel network with cycle walking."""
         if len(word) > 1 and word.startswith(b"0"):
-            return b"0" + self._number(word[1:])
-        least = 10 ** (len(word) - 1) if len(word) > 1 else 0
-        count = 10 ** len(word) - least
+            return b"0" + self._mask_number(word[1:])
+        lowest = 10 ** (len(word) - 1) if len(word) > 1 else 0
+        count = 10 ** len(word) - lowest
         half = (count.bit_length() + 1) // 2
-        value = int(word) - least
+        value = int(word) - lowest
         while True:
             left, right = value >> half, value % (1 << half)
-            for turn in range(ROUNDS):
-                seed = b"%d %d %d" % (len(word), turn, right)
+            for round_number in range(FEISTEL_ROUNDS):
+                seed = b"%d %d %d" % (len(word), round_number, right)
                 mixed = hashlib.blake2b(seed, digest_size=8, key=self._key).digest()
                 left, right = right, left ^ (int.from_bytes(mixed) % (1 << half))
             value = left << half | right
             if value < count:
-                return b"%d" % (value + least)
+                return b"%d" % (value + lowest)
 
-    def _pseudonym(self, word: bytes, turn: int) -> bytes:
+    def _pseudonym(self, word: bytes, attempt: int) -> bytes:
         size = min(len(word), 64)
-        made = hashlib.blake2b(word, digest_size=size, key=self._key, salt=b"%d" % turn).digest()
-        some = made.translate(TO_DIGITS if word.isdigit() else TO_LETTERS)
-        return (some * (len(word) // size + 1))[: len(word)]
+        digest = hashlib.blake2b(
+            word, digest_size=size, key=self._key, salt=b"%d" % attempt
+        ).digest()
+        characters = digest.translate(TO_DIGITS if word.isdigit() else TO_LETTERS)
+        return (characters * (len(word) // size + 1))[: len(word)]
 
     def batch(self, batch: Batch) -> Batch:
         """Returns the masked batch. Raises ValueError if it has an unreadable command."""
@@ -177,20 +189,23 @@ class Masks:
 
     def of(self, value: T, field: str = "") -> T:
         """Returns a masked copy of `value`, which belongs to the field named `field`."""
-        return self._of(value, field in OPEN)  # type: ignore[no-any-return]
+        return self._mask_value(value, field in UNMASKED_FIELDS)  # type: ignore[no-any-return]
 
-    def _of(self, value: Any, is_open: bool) -> Any:
+    def _mask_value(self, value: Any, is_unmasked: bool) -> Any:
         if isinstance(value, str):
-            return self.name(value) if is_open else self.text(value)
+            return self.name(value) if is_unmasked else self.text(value)
         if isinstance(value, bytes):
             return self.data(value)
         if isinstance(value, list | tuple):
-            return type(value)([self._of(each, is_open) for each in value])
+            return type(value)([self._mask_value(each, is_unmasked) for each in value])
         if isinstance(value, dict):
-            return {self._of(k, is_open): self._of(each, is_open) for k, each in value.items()}
-        return self._struct(value) if isinstance(value, Struct) else value
+            return {
+                self._mask_value(k, is_unmasked): self._mask_value(each, is_unmasked)
+                for k, each in value.items()
+            }
+        return self._mask_struct(value) if isinstance(value, Struct) else value
 
-    def _struct(self, row: Struct) -> Struct:
+    def _mask_struct(self, row: Struct) -> Struct:
         if isinstance(row, Unreadable):
             raise ValueError(
                 "a command in the Raft log cannot be decoded, so its private data cannot be "
@@ -200,16 +215,18 @@ class Masks:
         changed: dict[str, Any] = {}
         for name in row.__struct_fields__:
             value = getattr(row, name)
-            if isinstance(value, int | float | None) or (kind, name) in NO_TEXT:
+            if isinstance(value, int | float | None) or (kind, name) in NUMERIC_FIELDS:
                 continue
-            changed[name] = self._of(value, name in OPEN or (kind, name) in OPEN_IN)
+            changed[name] = self._mask_value(
+                value, name in UNMASKED_FIELDS or (kind, name) in UNMASKED_TYPE_FIELDS
+            )
         if isinstance(row, Signed):
             inner = decode_command(msgspec.Raw(row.command))
-            changed["command"] = msgspec.msgpack.encode(self._of(inner, False))
+            changed["command"] = msgspec.msgpack.encode(self._mask_value(inner, False))
         if (payloads := joined_payloads(row)) is not None:  # Mask equal payloads equally.
             changed["payloads"] = b"".join(map(self.data, payloads))
         if isinstance(row, Entry | NoteAct):
-            changed["target"] = self._target(row.target)
+            changed["target"] = self._mask_target(row.target)
         if isinstance(row, Entry):
             changed |= {
                 "before": self._mask_audit_value(row.before),
@@ -221,19 +238,25 @@ class Masks:
             changed["expected_version"] = self.version_of(row.job_id, row.expected_version)
         return msgspec.structs.replace(row, **changed)
 
-    def _target(self, target: str) -> str:
-        kind = next((each for each in SHOWN if target.startswith(each)), None)
+    def _mask_target(self, target: str) -> str:
+        kind = next((each for each in UNMASKED_TARGET_PREFIXES if target.startswith(each)), None)
         return self.text(target) if kind is None else kind + self.name(target.removeprefix(kind))
 
     def _mask_audit_value(self, value: bytes) -> bytes:
         """Masks a value of the audit trail, keeping its field names, numbers and booleans."""
-        shown = msgspec.json.decode(value)
-        if not isinstance(shown, dict):
+        decoded = msgspec.json.decode(value)
+        if not isinstance(decoded, dict):
             return self.data(value)
-        return msgspec.json.encode({key: self._field(key, each) for key, each in shown.items()})
+        return msgspec.json.encode(
+            {key: self._mask_field(key, each) for key, each in decoded.items()}
+        )
 
-    def _field(self, key: str, value: Any) -> Any:
+    def _mask_field(self, key: str, value: Any) -> Any:
         # a checksum could confirm a guessed text
         if key.endswith("crc32") and isinstance(value, int):
-            return int(self._number(b"%d" % value))
-        return value if isinstance(value, int | float) else self._of(value, key in OPEN)
+            return int(self._mask_number(b"%d" % value))
+        return (
+            value
+            if isinstance(value, int | float)
+            else self._mask_value(value, key in UNMASKED_FIELDS)
+        )

@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine import views
-from cluster.machine.ids_after_restore import IDS_APART
+from cluster.machine.ids_after_restore import ID_SKIP_UNIT
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -28,7 +28,7 @@ MINUTE_MS = 60_000
 MINUTES_KEPT = 10
 TOP_SUBMITTERS = 3
 
-SUSPECTS = 10
+ACTIONS_MAX = 10
 
 
 class SubmitterCount(NamedTuple):
@@ -40,30 +40,30 @@ class SubmitterCount(NamedTuple):
     jobs: int
 
 
-class Arrivals:
+class SubmissionCounter:
     """Counts who submitted jobs to a queue or task in the last ten minutes of a replay."""
 
-    def __init__(self, state: State, about: NamedResource) -> None:
+    def __init__(self, state: State, resource: NamedResource) -> None:
         self._state = state
-        self._about = about
+        self._resource = resource
         self._next_id = state.next_job_id
         self._minutes: deque[tuple[int, Counter[tuple[str, str]]]] = deque(maxlen=MINUTES_KEPT)
 
-    def take(self) -> None:
+    def count_entry(self) -> None:
         """Counts the jobs created by the entry that was just applied."""
         first, self._next_id = self._next_id, self._state.next_job_id
         # A restore, or joining a group of cells, skips millions of ids without creating jobs.
-        if not 0 < self._next_id - first < IDS_APART:
+        if not 0 < self._next_id - first < ID_SKIP_UNIT:
             return
         minute = self._state.now_ms // MINUTE_MS
         if not self._minutes or self._minutes[-1][0] != minute:
             self._minutes.append((minute, Counter()))
         for spec, jobs, schedule in _specs(self._state, first, self._next_id):
-            if self._about.has(spec):
-                by = split_tags(spec)[1] or self._by_itself(schedule)
-                self._minutes[-1][1][by, spec.name] += jobs
+            if self._resource.matches(spec):
+                submitter = split_tags(spec)[1] or self._implicit_submitter(schedule)
+                self._minutes[-1][1][submitter, spec.name] += jobs
 
-    def _by_itself(self, schedule: str) -> str:
+    def _implicit_submitter(self, schedule: str) -> str:
         """Names the submitter of jobs without an author, such as schedule runs and workflow
         steps."""
         if schedule:
@@ -98,7 +98,7 @@ def _specs(state: State, job_id: int, end: int) -> Iterator[tuple[JobSpec, int, 
         job_id += count
 
 
-class Range(NamedTuple):
+class TimeRange(NamedTuple):
     """A time range in epoch milliseconds. `to_ms` may be infinite."""
 
     from_ms: float
@@ -109,8 +109,9 @@ class BisectResult(Struct, frozen=True):
     """The result of a search that found when the condition last became true: at log entry `index`,
     or in the idle time before it.
 
-    `did` are the related operator actions in that entry, and `before` the earlier ones, newest
-    first. The condition became true `times` times in this snapshot interval, first at `first_ms`.
+    `did` are the related operator actions in that entry, and `before_entry` the earlier ones,
+    newest first. The condition became true `times` times in this snapshot interval, first at
+    `first_ms`.
     """
 
     index: int
@@ -124,8 +125,8 @@ class BisectResult(Struct, frozen=True):
 
 class NotFound(Struct, frozen=True):
     """The condition never changed to true. `already_ms` is the start of the search if it held from
-    then, or else 0. `before` are related actions, newest first. `similar_names` suggests names if
-    the condition's name does not exist at the end of the log."""
+    then, or else 0. `before_entry` are related actions, newest first. `similar_names` suggests
+    names if the condition's name does not exist at the end of the log."""
 
     already_ms: int = 0
     before: list[OperatorAction] = []
@@ -139,33 +140,39 @@ class _Interval(NamedTuple):
     following: StartingState | None
 
 
-def find(record: RecordedLog, text: str, wanted: Range) -> BisectResult | NotFound:
+def find(recorded_log: RecordedLog, text: str, time_range: TimeRange) -> BisectResult | NotFound:
     """Finds the last time that the condition `text` became true. Raises BackupError and
     ConditionError."""
-    starts = [each for each in record.starts if each.at_ms <= wanted.to_ms]
-    first = sum(each.at_ms <= wanted.from_ms for each in starts) or 1
-    starts = starts[first - 1 :] or record.starts[:1]
+    starts = [each for each in recorded_log.starts if each.at_ms <= time_range.to_ms]
+    first = sum(each.at_ms <= time_range.from_ms for each in starts) or 1
+    starts = starts[first - 1 :] or recorded_log.starts[:1]
     intervals = [_Interval(*each) for each in zip(starts, [*starts[1:], None], strict=True)]
     state = intervals[-1].start.load()
     if len(intervals) > 1 and parse_condition(text).holds(state):
-        place = _last_began(intervals, text)
-        if place is not None:
-            return _search(record, text, intervals[place], intervals[place].start.load(), wanted)
+        position = _find_interval(intervals, text)
+        if position is not None:
+            return _search(
+                recorded_log,
+                text,
+                intervals[position],
+                intervals[position].start.load(),
+                time_range,
+            )
         # a schedule may have existed only between two snapshots
         if parse_condition(text).about.kind != "schedule":
             del intervals[1:-1]
-    found = _search(record, text, intervals[-1], state, wanted)
+    result = _search(recorded_log, text, intervals[-1], state, time_range)
     for interval in intervals[-2::-1]:
-        if isinstance(found, BisectResult):
+        if isinstance(result, BisectResult):
             break
-        earlier = _search(record, text, interval, interval.start.load(), wanted)
+        earlier = _search(recorded_log, text, interval, interval.start.load(), time_range)
         if isinstance(earlier, NotFound):  # the last interval has the most complete actions
-            earlier = replace(found, already_ms=earlier.already_ms)
-        found = earlier
-    return found
+            earlier = replace(result, already_ms=earlier.already_ms)
+        result = earlier
+    return result
 
 
-def _last_began(intervals: list[_Interval], text: str) -> int | None:
+def _find_interval(intervals: list[_Interval], text: str) -> int | None:
     """Returns the interval in which the condition became true, given that it holds at the last
     snapshot.
 
@@ -174,14 +181,14 @@ def _last_began(intervals: list[_Interval], text: str) -> int | None:
     """
 
     @cache
-    def holds(place: int) -> bool:
-        return parse_condition(text).holds(intervals[place].start.load())
+    def holds(position: int) -> bool:
+        return parse_condition(text).holds(intervals[position].start.load())
 
     high, step = len(intervals) - 1, 1
     while holds(low := max(high - step, 0)):
         if not low:
             between = range(len(intervals) - 2, 0, -1)
-            return next((place for place in between if not holds(place)), None)
+            return next((position for position in between if not holds(position)), None)
         high, step = low, 2 * step
     while high - low > 1:
         middle = (low + high) // 2
@@ -189,82 +196,99 @@ def _last_began(intervals: list[_Interval], text: str) -> int | None:
     return low
 
 
-class _Watch:
+class _ConditionWatch:
     """Evaluates a condition during a replay and remembers when it last became true."""
 
-    def __init__(self, text: str, state: State, wanted: Range) -> None:
+    def __init__(self, text: str, state: State, time_range: TimeRange) -> None:
         self._condition = parse_condition(text)
         self._state = state
-        self._wanted = wanted
-        self._acts, self._arrivals = ActionCollector(state), Arrivals(state, self._condition.about)
-        self._found: BisectResult | NotFound = NotFound()
+        self._time_range = time_range
+        self._actions, self._submissions = (
+            ActionCollector(state),
+            SubmissionCounter(state, self._condition.about),
+        )
+        self._result: BisectResult | NotFound = NotFound()
         self._holds: bool | None = None
 
     def begin(self, at_ms: int) -> None:
         """Evaluates the condition for the first time, as the baseline for changes."""
-        self._holds = self._condition.holds(self._state) or self._waited_until(at_ms) is not None
-        self._found = NotFound(at_ms if self._holds else 0)
+        self._holds = (
+            self._condition.holds(self._state) or self._wait_exceeded_ms(at_ms) is not None
+        )
+        self._result = NotFound(at_ms if self._holds else 0)
 
-    def before(self, step: Step) -> None:
+    def before_entry(self, step: Step) -> None:
         """Checks, before an entry is applied, whether the searched time range began or the
         condition became true in the idle time since the previous entry."""
-        from_ms, to_ms = self._wanted
+        from_ms, to_ms = self._time_range
         if step.batch.now_ms >= from_ms:
             if self._holds is None:
                 self.begin(round(from_ms))
-            at_ms = None if self._holds else self._waited_until(min(step.batch.now_ms, to_ms))
+            at_ms = None if self._holds else self._wait_exceeded_ms(min(step.batch.now_ms, to_ms))
             if at_ms is not None:
-                self._began(step.index, max(at_ms, self._state.now_ms), [])
-        self._acts.observe(step)
+                self._record_onset(step.index, max(at_ms, self._state.now_ms), [])
+        self._actions.observe(step)
 
-    def after(self, step: Step) -> None:
-        did = self._acts.take(step)
-        self._arrivals.take()
+    def after_entry(self, step: Step) -> None:
+        entry_actions = self._actions.collect(step)
+        self._submissions.count_entry()
         if self._holds is None:
             return
         if not self._condition.holds(self._state):
             self._holds = False
         elif not self._holds:
-            self._began(step.index, self._state.now_ms, did)
+            self._record_onset(step.index, self._state.now_ms, entry_actions)
 
-    def _waited_until(self, now_ms: float) -> int | None:
+    def _wait_exceeded_ms(self, now_ms: float) -> int | None:
         """Returns when an `oldest` condition became true; no other kind changes between entries."""
         if not isinstance(self._condition, OldestJobCondition):
             return None
         return self._condition.since_ms(self._state, round(now_ms))
 
-    def _began(self, index: int, at_ms: int, did: list[OperatorAction]) -> None:
-        about, last = self._condition.about, self._found
+    def _record_onset(self, index: int, at_ms: int, entry_actions: list[OperatorAction]) -> None:
+        resource, previous = self._condition.about, self._result
         times, first_ms = (
-            (last.times + 1, last.first_ms) if isinstance(last, BisectResult) else (1, at_ms)
+            (previous.times + 1, previous.first_ms)
+            if isinstance(previous, BisectResult)
+            else (1, at_ms)
         )
-        before = [act for act in self._acts.actions_affecting(about, SUSPECTS) if act not in did]
-        did = [act for act in did if act.affects(about)]
-        self._found = BisectResult(
-            index, at_ms, did, before, self._arrivals.top_submitters(), times, first_ms
+        earlier_actions = [
+            action
+            for action in self._actions.actions_affecting(resource, ACTIONS_MAX)
+            if action not in entry_actions
+        ]
+        entry_actions = [action for action in entry_actions if action.affects(resource)]
+        self._result = BisectResult(
+            index,
+            at_ms,
+            entry_actions,
+            earlier_actions,
+            self._submissions.top_submitters(),
+            times,
+            first_ms,
         )
         self._holds = True
 
     def result(self) -> BisectResult | NotFound:
-        if isinstance(self._found, BisectResult):
-            return self._found
-        about = self._condition.about
-        before = self._acts.actions_affecting(about, SUSPECTS)
+        if isinstance(self._result, BisectResult):
+            return self._result
+        resource = self._condition.about
+        earlier_actions = self._actions.actions_affecting(resource, ACTIONS_MAX)
         return replace(
-            self._found,
-            before=before,
-            similar_names=[] if before else similar_names(self._state, about),
+            self._result,
+            before=earlier_actions,
+            similar_names=[] if earlier_actions else similar_names(self._state, resource),
         )
 
 
 def _search(
-    record: RecordedLog, text: str, interval: _Interval, state: State, wanted: Range
+    recorded_log: RecordedLog, text: str, interval: _Interval, state: State, time_range: TimeRange
 ) -> BisectResult | NotFound:
-    watch = _Watch(text, state, wanted)
-    if max(state.now_ms, interval.start.at_ms) >= wanted.from_ms:
+    watch = _ConditionWatch(text, state, time_range)
+    if max(state.now_ms, interval.start.at_ms) >= time_range.from_ms:
         watch.begin(interval.start.at_ms)
-    for step in replay(record, interval.start, state, watch.before, interval.following):
-        if step.batch.now_ms > wanted.to_ms:
+    for step in replay(recorded_log, interval.start, state, watch.before_entry, interval.following):
+        if step.batch.now_ms > time_range.to_ms:
             break
-        watch.after(step)
+        watch.after_entry(step)
     return watch.result()

@@ -25,7 +25,7 @@ EXAMPLES = (
     "workers(mail) < 3, concurrency(mail) < 50, paused(mail), schedule(nightly) is deleted"
 )
 CONDITION = re.compile(r"\s*(\w+)\s*\(\s*(.*?)\s*\)\s*(?:(>=|<=|>|<|=|\bis\b)\s*(.+?)\s*)?")
-COMPARED: dict[str, Callable[[float, float], bool]] = {
+COMPARISONS: dict[str, Callable[[float, float], bool]] = {
     ">": lambda found, limit: found > limit,
     "<": lambda found, limit: found < limit,
     ">=": lambda found, limit: found >= limit,
@@ -33,7 +33,7 @@ COMPARED: dict[str, Callable[[float, float], bool]] = {
     "=": lambda found, limit: found == limit,
 }
 # the others take a queue or a task
-KNOWN_OF = {"waiting": "queue", "oldest": "queue", "failed": "task"}
+REQUIRED_KINDS = {"waiting": "queue", "oldest": "queue", "failed": "task"}
 UNLIMITED = float("inf")
 SUGGESTIONS_MAX = 5
 
@@ -51,21 +51,21 @@ class NamedResource(NamedTuple):
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
 
-    def has(self, spec: JobSpec) -> bool:
+    def matches(self, spec: JobSpec) -> bool:
         """Returns whether jobs with this spec belong to this queue or task."""
         return self.name == (spec.queue if self.kind == "queue" else spec.name)
 
 
-def similar_names(state: State, thing: NamedResource) -> list[str]:
-    """Suggests existing names, most similar first. Returns none if `thing` exists."""
+def similar_names(state: State, resource: NamedResource) -> list[str]:
+    """Suggests existing names, most similar first. Returns none if `resource` exists."""
     tables = state.tables
-    names = set({"queue": tables.queues, "schedule": tables.schedules}.get(thing.kind, ()))
-    if thing.kind == "task":
+    names = set({"queue": tables.queues, "schedule": tables.schedules}.get(resource.kind, ()))
+    if resource.kind == "task":
         workers = tables.workers.values()
         names.update(tables.task_names, *(worker.spec.tasks for worker in workers))
-    if thing.name in names:
+    if resource.name in names:
         return []
-    close = get_close_matches(thing.name, names, SUGGESTIONS_MAX)
+    close = get_close_matches(resource.name, names, SUGGESTIONS_MAX)
     return [*close, *sorted(names - set(close))][:SUGGESTIONS_MAX]
 
 
@@ -80,50 +80,54 @@ class Condition(Protocol):
 
 def parse_condition(text: str) -> Condition:
     """Parses a condition. Raises ConditionError if it is invalid."""
-    found = CONDITION.fullmatch(text)
-    if found is None or not found[2]:
+    match = CONDITION.fullmatch(text)
+    if match is None or not match[2]:
         raise ConditionError(
             f"--until {text!r} is not a valid condition; write one like {EXAMPLES}"
         )
-    word, name, comparison, value = found.groups()
-    if word in ("paused", "schedule"):
-        return _switch(text, word, name, comparison, value)
-    if word not in (*COUNTS, "oldest", "failed"):
+    function, name, comparison, value = match.groups()
+    if function in ("paused", "schedule"):
+        return _parse_boolean(text, function, name, comparison, value)
+    if function not in (*COUNT_READERS, "oldest", "failed"):
         raise ConditionError(
-            f"in the --until condition {text!r}, {word!r} is not known; write one like {EXAMPLES}"
+            f"in the --until condition {text!r}, {function!r} is not known; write one like "
+            f"{EXAMPLES}"
         )
-    if comparison not in COMPARED:
+    if comparison not in COMPARISONS:
         raise ConditionError(
             f"the --until condition {text!r} needs a comparison with a threshold; write one like "
             f"{EXAMPLES}"
         )
-    limit = _limit(text, value, is_time=word == "oldest")
-    about = _parse_resource(name, KNOWN_OF.get(word, "queue"))
-    if about.kind != KNOWN_OF.get(word, about.kind):
+    limit = _parse_threshold(text, value, is_time=function == "oldest")
+    about = _parse_resource(name, REQUIRED_KINDS.get(function, "queue"))
+    if about.kind != REQUIRED_KINDS.get(function, about.kind):
         raise ConditionError(
-            f"in the --until condition {text!r}, {word} applies only to a {KNOWN_OF[word]}"
+            f"in the --until condition {text!r}, {function} applies only to a "
+            f"{REQUIRED_KINDS[function]}"
         )
-    if word in COUNTS:
-        return CountCondition(about, COUNTS[word], COMPARED[comparison], limit)
+    if function in COUNT_READERS:
+        return CountCondition(about, COUNT_READERS[function], COMPARISONS[comparison], limit)
     if comparison not in (">", ">="):
         raise ConditionError(
-            f"in the --until condition {text!r}, {word} supports only > and >=, e.g. "
-            f"{word}({name}) > {value}"
+            f"in the --until condition {text!r}, {function} supports only > and >=, e.g. "
+            f"{function}({name}) > {value}"
         )
-    if word == "oldest":
+    if function == "oldest":
         return OldestJobCondition(about, round(limit * 1000))
     return DeadLetterCondition(about, limit if comparison == ">" else limit - 1)
 
 
-def _limit(text: str, value: str, *, is_time: bool) -> float:
+def _parse_threshold(text: str, value: str, *, is_time: bool) -> float:
     try:
-        found = parse_duration(value) if is_time else float(value.replace(",", "").replace("_", ""))
-        if 0 <= found < UNLIMITED:
-            return found
+        threshold = (
+            parse_duration(value) if is_time else float(value.replace(",", "").replace("_", ""))
+        )
+        if 0 <= threshold < UNLIMITED:
+            return threshold
     except ValueError:
         pass
-    wanted = "a duration such as 5m" if is_time else "a number"
-    raise ConditionError(f"in the --until condition {text!r}, {value!r} is not {wanted}")
+    expected = "a duration such as 5m" if is_time else "a number"
+    raise ConditionError(f"in the --until condition {text!r}, {value!r} is not {expected}")
 
 
 def _parse_resource(name: str, kind: str) -> NamedResource:
@@ -136,12 +140,12 @@ def _parse_resource(name: str, kind: str) -> NamedResource:
     )
 
 
-def _switch(
-    text: str, word: str, name: str, comparison: str | None, value: str | None
+def _parse_boolean(
+    text: str, function: str, name: str, comparison: str | None, value: str | None
 ) -> BooleanCondition:
-    if word == "paused" and comparison is None:
+    if function == "paused" and comparison is None:
         return BooleanCondition(_parse_resource(name, "queue"), _is_paused)
-    if word == "schedule" and comparison == "is" and value in SCHEDULE_STATES:
+    if function == "schedule" and comparison == "is" and value in SCHEDULE_STATES:
         return BooleanCondition(NamedResource("schedule", name), SCHEDULE_STATES[value])
     raise ConditionError(
         f"the --until condition {text!r} is not valid: write paused({name}), schedule({name}) is "
@@ -153,10 +157,10 @@ class BooleanCondition(NamedTuple):
     """A boolean condition, such as a paused queue or a deleted schedule."""
 
     about: NamedResource
-    is_so: Callable[[State, NamedResource], bool]
+    predicate: Callable[[State, NamedResource], bool]
 
     def holds(self, state: State) -> bool:
-        return self.is_so(state, self.about)
+        return self.predicate(state, self.about)
 
 
 def _is_paused(state: State, about: NamedResource) -> bool:
@@ -198,8 +202,12 @@ def _running(state: State, about: NamedResource) -> float:
 
 
 def _workers(state: State, about: NamedResource) -> float:
-    force = state.tables.workers.force
-    return force.takers("", about.name) if about.kind == "task" else force.takers(about.name, "")
+    pools = state.tables.workers.totals
+    return (
+        pools.serving_count("", about.name)
+        if about.kind == "task"
+        else pools.serving_count(about.name, "")
+    )
 
 
 def _concurrency(state: State, about: NamedResource) -> float:
@@ -207,7 +215,7 @@ def _concurrency(state: State, about: NamedResource) -> float:
     return state.tables.limits.find(Subject(kind, about.name)).concurrency or UNLIMITED
 
 
-COUNTS: dict[str, Callable[[State, NamedResource], float]] = {
+COUNT_READERS: dict[str, Callable[[State, NamedResource], float]] = {
     "waiting": _waiting,
     "running": _running,
     "workers": _workers,
@@ -234,20 +242,20 @@ class OldestJobCondition:
             return None
         if self._job_id:  # usually the same job as last time
             job = state.tables.jobs.get(self._job_id)
-            if job is not None and self._waits(job, now_ms):
+            if job is not None and self._is_overdue(job, now_ms):
                 return job.run_at_ms + self._limit_ms
-        job_id, due_ms = min(_due(state, self.about.name), key=lambda each: each[1])
+        job_id, due_ms = min(_ready_jobs(state, self.about.name), key=lambda each: each[1])
         if now_ms - due_ms > self._limit_ms:
             self._job_id = job_id
             return due_ms + self._limit_ms
         self._job_id, self._not_before_ms = 0, due_ms + self._limit_ms + 1
         return None
 
-    def _waits(self, job: Job, now_ms: int) -> bool:
+    def _is_overdue(self, job: Job, now_ms: int) -> bool:
         return job.state == lifecycle.READY and now_ms - job.run_at_ms > self._limit_ms
 
 
-def _due(state: State, queue: str) -> Iterator[tuple[int, int]]:
+def _ready_jobs(state: State, queue: str) -> Iterator[tuple[int, int]]:
     """Yields (job id, due time) for each ready entry in a queue."""
     jobs, row = state.tables.jobs, state.tables.queues.get(queue)
     for each in [*jobs.entries()]:
@@ -262,15 +270,15 @@ class DeadLetterCondition:
         self.about = about
         self._limit = limit
         self._mark: tuple[int, ...] = ()
-        self._not_before = 0.0  # total failures needed before the condition can hold
+        self._failures_needed = 0.0  # total failures needed before the condition can hold
         self._holds = False
 
     def holds(self, state: State) -> bool:
-        mark = views.dead_mark(state)
-        if mark == self._mark or (not self._holds and state.totals.failed < self._not_before):
+        mark = views.dead_cache_key(state)
+        if mark == self._mark or (not self._holds and state.totals.failed < self._failures_needed):
             return self._holds
         dead = state.tables.dead.values()
         count = sum(letter.job.spec_row.spec.name == self.about.name for letter in dead)
         self._mark, self._holds = mark, count > self._limit
-        self._not_before = state.totals.failed + self._limit - count + 1
+        self._failures_needed = state.totals.failed + self._limit - count + 1
         return self._holds

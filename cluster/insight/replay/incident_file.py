@@ -18,9 +18,9 @@ import msgspec
 from msgspec import Struct
 
 from cluster.backup import BackupError, Manifest
-from cluster.backup.log_archive import KeptLog, stamp_ms, utc
+from cluster.backup.log_archive import LogArchiveWriter, stamp_ms, utc
 from cluster.backup.manifest import STATE
-from cluster.backup.tar_format import CHUNK_BYTES, measure, stream
+from cluster.backup.tar_format import CHUNK_BYTES, size_and_checksum, stream
 from cluster.consensus import write_copy
 from cluster.consensus_settings import release
 from cluster.machine import snapshot
@@ -34,13 +34,13 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 
 from .anonymize_log import Masks
-from .bisect import Range
+from .bisect import TimeRange
 from .condition_language import ConditionError, parse_condition
 from .recorded_log import RecordedLog, StartingState, Step, replay
 
-NOTE = "incident.json"
+METADATA_FILE = "incident.json"
 FOLDER = "log"
-NOBODY = bytes(16)  # an anonymous cluster id
+ANONYMOUS_CLUSTER_ID = bytes(16)  # an anonymous cluster id
 ENTRIES_AT_ONCE = 1_000
 COMPRESSION = 6  # the highest level takes five times as long for no gain
 
@@ -59,26 +59,33 @@ class Incident(Struct, frozen=True, kw_only=True):
 
 
 def export(
-    record: RecordedLog, until: str, wanted: Range, into: Path, scratch: Path, masks: Masks | None
+    recorded_log: RecordedLog,
+    until: str,
+    time_range: TimeRange,
+    output_path: Path,
+    scratch: Path,
+    masks: Masks | None,
 ) -> Incident:
     """Writes an incident file for a time range, unmasked if `masks` is None. Raises BackupError and
     OSError."""
-    start = [each for each in record.starts if each.at_ms <= wanted.from_ms] or record.starts[:1]
+    starts = [
+        each for each in recorded_log.starts if each.at_ms <= time_range.from_ms
+    ] or recorded_log.starts[:1]
     folder = scratch / FOLDER
     folder.mkdir()
     try:
-        incident = _write(record, start[-1], until, wanted, folder, masks)
+        incident = _write(recorded_log, starts[-1], until, time_range, folder, masks)
     except ValueError as error:
         raise BackupError(
             f"the log recording was not exported: {error}; with --open, it is exported without "
             "masking payloads and user names"
         ) from error
-    with tarfile.open(into, "w:gz", compresslevel=COMPRESSION) as tar:
-        into.chmod(0o600)  # Before any data is written.
+    with tarfile.open(output_path, "w:gz", compresslevel=COMPRESSION) as tar:
+        output_path.chmod(0o600)  # Before any data is written.
         note = msgspec.json.format(msgspec.json.encode(incident)) + b"\n"
-        head = tarfile.TarInfo(NOTE)
-        head.size = len(note)
-        tar.addfile(head, io.BytesIO(note))
+        header = tarfile.TarInfo(METADATA_FILE)
+        header.size = len(note)
+        tar.addfile(header, io.BytesIO(note))
         for path in sorted(folder.iterdir()):
             tar.add(path, f"{FOLDER}/{path.name}", filter=_anonymised)
     return incident
@@ -114,13 +121,17 @@ class MaskedState:
     def _version(self, job_id: int, version: int) -> int:
         """Translates a job version that a command expects, so that the check passes in the masked
         state too."""
-        before, after = (_job(state, job_id) for state in (self._source, self.state))
-        if before is None or after is None or version_of(self._source, before) != version:
+        original_job, masked_job = (_job(state, job_id) for state in (self._source, self.state))
+        if (
+            original_job is None
+            or masked_job is None
+            or version_of(self._source, original_job) != version
+        ):
             return version
-        return version_of(self.state, after)
+        return version_of(self.state, masked_job)
 
 
-class _Copy:
+class _IncidentWriter:
     """Writes the incident's state and log. With masking, it replays the masked log on a
     `MaskedState`, so that the digests match the file's content."""
 
@@ -128,9 +139,9 @@ class _Copy:
         self._folder = folder
         self._source = state
         self._masks = masks
-        self._log = KeptLog(folder)
+        self._log = LogArchiveWriter(folder)
         self._buffered: list[tuple[int, int, bytes]] = []
-        self._shadow: MaskedState | None = None
+        self._masked_state: MaskedState | None = None
         self._batch: Batch | None = None
         self.begun = False
         self.entries = 0
@@ -139,21 +150,23 @@ class _Copy:
         """Writes the starting state. Call it before the first entry of the range."""
         self.begun = True
         if self._masks is not None:
-            self._shadow = MaskedState(self._source, self._masks)
-        chunks = snapshot.dump(self._source) if self._shadow is None else self._shadow.chunks
+            self._masked_state = MaskedState(self._source, self._masks)
+        chunks = (
+            snapshot.dump(self._source) if self._masked_state is None else self._masked_state.chunks
+        )
         _write_state(self._folder, self._source, chunks, index, at_ms)
 
     def observe(self, batch: Batch) -> None:
         """Prepares a batch for the file. Call it before applying the batch to the original
         state."""
-        self._batch = batch if self._shadow is None else self._shadow.masked(batch)
+        self._batch = batch if self._masked_state is None else self._masked_state.masked(batch)
 
-    def take(self, index: int) -> None:
+    def append_entry(self, index: int) -> None:
         """Appends the prepared batch and its digest. Call it after applying the batch."""
         assert self._batch is not None
         state = self._source
-        if self._shadow is not None:
-            state = self._shadow.state
+        if self._masked_state is not None:
+            state = self._masked_state.state
             apply(state, self._batch)
         self._buffered.append((index, state.digest, encode_batch(self._batch)))
         self.entries += 1
@@ -176,41 +189,41 @@ def _job(state: State, job_id: int) -> Job | None:
 
 
 def _write(
-    record: RecordedLog,
+    recorded_log: RecordedLog,
     start: StartingState,
     until: str,
-    wanted: Range,
+    time_range: TimeRange,
     folder: Path,
     masks: Masks | None,
 ) -> Incident:
     state = start.load()
-    copy = _Copy(folder, state, masks)
+    copy = _IncidentWriter(folder, state, masks)
     if masks is not None:
         masks.tenants |= tenants(state)
-        for _, _, entry in record.entries(start.index):
-            if stamp_ms(entry) > wanted.to_ms:
+        for _, _, entry in recorded_log.entries(start.index):
+            if stamp_ms(entry) > time_range.to_ms:
                 break
             masks.learn_tenants(decode_batch(entry))
     since_ms = max(state.now_ms, start.at_ms)
-    last = start.index
+    last_index = start.index
 
     def observe(step: Step) -> None:
         nonlocal since_ms
-        if not copy.begun and step.batch.now_ms >= wanted.from_ms:
+        if not copy.begun and step.batch.now_ms >= time_range.from_ms:
             since_ms = state.now_ms or step.batch.now_ms
-            copy.begin(last, since_ms)
+            copy.begin(last_index, since_ms)
         if copy.begun:
             copy.observe(step.batch)
 
-    for step in replay(record, start, state, observe):
-        if step.batch.now_ms > wanted.to_ms:
+    for step in replay(recorded_log, start, state, observe):
+        if step.batch.now_ms > time_range.to_ms:
             break
-        last = step.index
+        last_index = step.index
         if copy.begun:
-            copy.take(step.index)
+            copy.append_entry(step.index)
     if not copy.entries:
         raise BackupError(
-            f"the log in {record.where} has no entries in that time range: choose another "
+            f"the log in {recorded_log.where} has no entries in that time range: choose another "
             "time range"
         )
     copy.close()
@@ -226,12 +239,14 @@ def _write_state(
 ) -> None:
     path = folder / STATE
     with path.open("wb") as file:
-        write_copy(file, NOBODY, index, state.epoch, chunks)
+        write_copy(file, ANONYMOUS_CLUSTER_ID, index, state.epoch, chunks)
     with path.open("rb") as file:
         manifest = Manifest(
-            cluster_id=NOBODY.hex(), node_id="", release="", index=index, term=state.epoch,
+            cluster_id=ANONYMOUS_CLUSTER_ID.hex(), node_id="", release="", index=index,
+            term=state.epoch,
             created_ms=at_ms, jobs=len(state.tables.jobs), dead_letters=len(state.tables.dead),
-            schedules=len(state.tables.schedules), has_history=False, parts={STATE: measure(file)},
+            schedules=len(state.tables.schedules), has_history=False,
+            parts={STATE: size_and_checksum(file)},
         )  # fmt: skip
         with (folder / f"full-{index:020d}-{at_ms:014d}.tar").open("wb") as tar_file:
             tar_file.writelines(stream(manifest, {STATE: file}))
@@ -246,13 +261,13 @@ def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
     try:
         with tarfile.open(path, "r:gz") as tar:
             first = tar.next()
-            if first is None or first.name != NOTE:
+            if first is None or first.name != METADATA_FILE:
                 raise BackupError(
                     f"{path} is not a log recording: create one with `quorate incident export`"
                 )
             incident = msgspec.json.decode(_content(tar, first).read(), type=Incident)
             for member in tar:
-                if member.name == NOTE:
+                if member.name == METADATA_FILE:
                     continue
                 with (folder / Path(member.name).name).open("wb") as file:
                     part = _content(tar, member)
@@ -284,7 +299,7 @@ def _content(tar: tarfile.TarFile, member: tarfile.TarInfo) -> Any:
 # -- default incident condition --------------------------------------------------------------------
 # Picks an incident's condition when the user gives none, based on long waits or failed jobs.
 
-LONG_MS = 10_000  # shorter waits are not a problem
+LONG_WAIT_MS = 10_000  # shorter waits are not a problem
 SAMPLE_INTERVAL_MS = 5_000  # minimum time between samples, as each scans all jobs
 SAMPLES = 60  # samples in a bounded range; in an open range the interval grows
 
@@ -294,70 +309,70 @@ class _Peaks:
     peak."""
 
     def __init__(self, state: State) -> None:
-        self.first_waits, self.first_dead = _waits_ms(state), _dead(state)
+        self.first_waits, self.first_dead = _waits_ms(state), _dead_letter_counts(state)
         self.waits, self.dead = self.first_waits.copy(), self.first_dead.copy()
 
     def observe(self, state: State) -> None:
         self.waits |= _waits_ms(state)
-        self.dead |= _dead(state)
+        self.dead |= _dead_letter_counts(state)
 
     def worst_condition(self) -> str:
         """Returns a condition for the worst problem, preferring one that began within the range.
         Its threshold is halfway to the peak, so that a fix that helps only a little does not
         pass."""
-        long = [queue for queue, ms in self.waits.most_common() if ms >= LONG_MS]
-        new = [queue for queue in long if self.first_waits[queue] < LONG_MS]
+        slow_queues = [queue for queue, ms in self.waits.most_common() if ms >= LONG_WAIT_MS]
+        newly_slow = [queue for queue in slow_queues if self.first_waits[queue] < LONG_WAIT_MS]
         failing = (self.dead - self.first_dead).most_common(1)
-        if failing and not new:
-            ((task, more),) = failing
-            return f"failed({task}) > {self.first_dead[task] + more // 2}"
-        if not long:
+        if failing and not newly_slow:
+            ((task, increase),) = failing
+            return f"failed({task}) > {self.first_dead[task] + increase // 2}"
+        if not slow_queues:
             raise ConditionError(
                 "`quorate incident export` found no problem to record, because no job waited "
                 "long or failed in that time range: describe the problem, e.g. --until "
                 "'workers(mail) < 3'"
             )
-        queue = (new or long)[0]
+        queue = (newly_slow or slow_queues)[0]
         return f"oldest({queue}) > {(self.first_waits[queue] + self.waits[queue]) // 2_000}s"
 
 
-def default_condition(record: RecordedLog, wanted: Range) -> str:
+def default_condition(recorded_log: RecordedLog, time_range: TimeRange) -> str:
     """Returns a condition that describes the worst problem in the range. Raises BackupError and
     ConditionError."""
-    before = [each for each in record.starts if each.at_ms <= wanted.from_ms]
-    start = before[-1] if before else record.starts[0]
-    state, worst = start.load(), None
+    earlier_starts = [each for each in recorded_log.starts if each.at_ms <= time_range.from_ms]
+    start = earlier_starts[-1] if earlier_starts else recorded_log.starts[0]
+    state, peaks = start.load(), None
     began_ms = next_ms = 0.0
-    for _ in replay(record, start, state):
-        if state.now_ms > wanted.to_ms:
+    for _ in replay(recorded_log, start, state):
+        if state.now_ms > time_range.to_ms:
             break
-        if state.now_ms < max(wanted.from_ms, next_ms):
+        if state.now_ms < max(time_range.from_ms, next_ms):
             continue
-        if worst is None:
-            worst, began_ms = _Peaks(state), state.now_ms
+        if peaks is None:
+            peaks, began_ms = _Peaks(state), state.now_ms
         else:
-            worst.observe(state)
-        end_ms = wanted.to_ms if wanted.to_ms < float("inf") else state.now_ms
+            peaks.observe(state)
+        end_ms = time_range.to_ms if time_range.to_ms < float("inf") else state.now_ms
         next_ms = state.now_ms + max(SAMPLE_INTERVAL_MS, (end_ms - began_ms) / SAMPLES)
     else:
-        if worst is not None:
-            worst.observe(state)
-    if worst is None:
+        if peaks is not None:
+            peaks.observe(state)
+    if peaks is None:
         raise BackupError(
-            f"the log in {record.where} has no entries in that time range: choose another time "
-            "range"
+            f"the log in {recorded_log.where} has no entries in that time range: choose another "
+            "time range"
         )
-    return worst.worst_condition()
+    return peaks.worst_condition()
 
 
 def _waits_ms(state: State) -> Counter[str]:
-    jobs, found = state.tables.jobs, Counter[str]()
+    jobs, waits = state.tables.jobs, Counter[str]()
     for each in jobs.entries():
         if each.state == lifecycle.READY:
             queue = each.spec_row.spec.queue
-            found[queue] = max(found[queue], state.now_ms - each.run_at_ms)
-    return found
+            waits[queue] = max(waits[queue], state.now_ms - each.run_at_ms)
+    return waits
 
 
-def _dead(state: State) -> Counter[str]:
+def _dead_letter_counts(state: State) -> Counter[str]:
     return Counter(letter.job.spec_row.spec.name for letter in state.tables.dead.values())

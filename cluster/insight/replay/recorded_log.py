@@ -18,10 +18,10 @@ from msgspec import Struct, structs
 from cluster.backup import BackupError
 from cluster.backup.archived_log_coverage import digest_of
 from cluster.backup.listing import ListedBackup, folder_of, has_log, list_backups
-from cluster.backup.log_archive import kept_entries, stamp_ms, utc
-from cluster.backup.object_store import fetched_log, is_address, local_copy
+from cluster.backup.log_archive import archived_entries, stamp_ms, utc
+from cluster.backup.object_store import fetched_log, is_url, local_copy
 from cluster.backup.open_compressed_backup import open_bundle
-from cluster.backup.raft_log_download import BACKUPS, is_log, unpack_log
+from cluster.backup.raft_log_download import BACKUPS, is_log_export, unpack_log
 from cluster.backup.restore import load_state
 from cluster.consensus import ConsensusStartError, SnapshotFile, SnapshotFileError
 from cluster.consensus.log.compacted_log_archive import FIRST_INDEX, FOLDER
@@ -71,69 +71,71 @@ class Step(Struct, frozen=True):
 
 
 def replay(
-    record: RecordedLog,
+    recorded_log: RecordedLog,
     start: StartingState,
     state: State,
     observe: Callable[[Step], None] = lambda step: None,
-    following: StartingState | None = None,
+    next_start: StartingState | None = None,
 ) -> Iterator[Step]:
-    """Applies the entries after `start` to `state`, up to `following` or the end, and yields each.
+    """Applies the entries after `start` to `state`, up to `next_start` or the end, and yields each.
     Calls `observe` before each entry. Raises BackupError if an entry is missing or, in strict mode,
     a digest differs."""
-    last = start.index
-    for index, digest, entry in with_progress(record.entries(start.index)):
-        if following is not None and index > following.index:
+    last_index = start.index
+    for index, digest, entry in with_progress(recorded_log.entries(start.index)):
+        if next_start is not None and index > next_start.index:
             break
         step = Step(index, decode_batch(entry), digest)
         observe(step)
         apply(state, step.batch)
         if digest is not None and state.digest != digest:
-            if record.is_strict:
-                raise _differs(record, last, index, state, digest)
-            if record.differs is not None:
-                record.differs.append(index)
+            if recorded_log.is_strict:
+                raise _digest_mismatch(recorded_log, last_index, index, state, digest)
+            if recorded_log.differs is not None:
+                recorded_log.differs.append(index)
         yield step
-        last = index
+        last_index = index
     if (
-        record.is_strict
-        and following is not None
-        and (wanted := following.digest()) != state.digest
+        recorded_log.is_strict
+        and next_start is not None
+        and (expected_digest := next_start.digest()) != state.digest
     ):
-        raise _differs(record, last, following.index, state, wanted)
+        raise _digest_mismatch(recorded_log, last_index, next_start.index, state, expected_digest)
 
 
-def _differs(record: RecordedLog, last: int, index: int, state: State, digest: int) -> BackupError:
+def _digest_mismatch(
+    recorded_log: RecordedLog, last_index: int, index: int, state: State, digest: int
+) -> BackupError:
     return BackupError(
-        f"the log in {record.where} does not lead from entry {last} to {index}: the "
+        f"the log in {recorded_log.where} does not lead from entry {last_index} to {index}: the "
         f"replayed digest is {state.digest:08x}, but the cluster's was {digest:08x}. "
         "Entries are missing, or this release applies them differently; limit the range "
         f"to before {utc(state.now_ms)}, or give another log"
     )
 
 
-def open_record(text: str, scratch: Path) -> RecordedLog:
+def open_recorded_log(location: str, scratch: Path) -> RecordedLog:
     """Opens a node's data folder, a log exported by a node, or backups in a folder or at a URL.
     Downloads go to `scratch`. Raises BackupError."""
-    if not is_address(text) and is_log(Path(text)):
+    if not is_url(location) and is_log_export(Path(location)):
         folder = scratch / "node"
-        unpack_log(Path(text), folder)
+        unpack_log(Path(location), folder)
         backups = folder / BACKUPS
-        sent = _of_backups(str(backups), scratch) if backups.is_dir() else _of_node(folder)
-        return sent._replace(where="the node's data")
-    if not is_address(text) and (Path(text) / IDENTITY_FILE).is_file():
-        return _of_node(Path(text))
-    return _of_backups(text, scratch)
+        recorded_log = _of_backups(str(backups), scratch) if backups.is_dir() else _of_node(folder)
+        return recorded_log._replace(where="the node's data")
+    if not is_url(location) and (Path(location) / IDENTITY_FILE).is_file():
+        return _of_node(Path(location))
+    return _of_backups(location, scratch)
 
 
 def _of_node(root: Path) -> RecordedLog:
     try:
-        found = read_folder(root)
+        data_folder = read_folder(root)
     except (ConsensusStartError, OSError) as error:
         raise BackupError(str(error)) from error
 
     def entries(after: int) -> Iterator[tuple[int, int | None, bytes]]:
         try:
-            for index, entry in found.entries(after):
+            for index, entry in data_folder.entries(after):
                 yield index, None, entry
         except FileNotFoundError as error:
             raise BackupError(
@@ -144,10 +146,14 @@ def _of_node(root: Path) -> RecordedLog:
             raise BackupError(str(error)) from error
 
     starts = [
-        StartingState(one.index, _read(one, snapshot.read_header).now_ms, *_readers(one))
-        for one in found.snapshots
+        StartingState(
+            snapshot_file.index,
+            _read(snapshot_file, snapshot.read_header).now_ms,
+            *_readers(snapshot_file),
+        )
+        for snapshot_file in data_folder.snapshots
     ]
-    if found.is_complete:
+    if data_folder.is_complete:
         first = next((entry for _, _, entry in entries(FIRST_INDEX)), None)
         at_ms = 0 if first is None else stamp_ms(first)
         starts.insert(0, StartingState(FIRST_INDEX, at_ms, State, lambda: 0))
@@ -170,11 +176,11 @@ def _digest(file: SnapshotFile) -> int:
     return _read(file, snapshot.digest_in)
 
 
-def _read(file: SnapshotFile, how: Callable[[Iterator[bytes]], T]) -> T:
+def _read(file: SnapshotFile, reader: Callable[[Iterator[bytes]], T]) -> T:
     # it moves there once two newer snapshots exist
-    moved = file.path.parent.parent / FOLDER / file.path.name
+    archived_path = file.path.parent.parent / FOLDER / file.path.name
     try:
-        return how(chunks_of(file if file.path.exists() else replace(file, path=moved)))
+        return reader(chunks_of(file if file.path.exists() else replace(file, path=archived_path)))
     except FileNotFoundError as error:
         raise BackupError(
             f"the snapshot {file.path} has just been replaced by a newer one: try again"
@@ -183,34 +189,35 @@ def _read(file: SnapshotFile, how: Callable[[Iterator[bytes]], T]) -> T:
         raise BackupError(f"the snapshot {file.path} cannot be loaded: {error}") from error
 
 
-def _of_backups(text: str, scratch: Path) -> RecordedLog:
-    found = list_backups(text) if is_address(text) or Path(text).exists() else []
-    folders = sorted({one.folder for one in found})
+def _of_backups(location: str, scratch: Path) -> RecordedLog:
+    backups = list_backups(location) if is_url(location) or Path(location).exists() else []
+    folders = sorted({backup.folder for backup in backups})
     if len(folders) > 1:
         raise BackupError(
-            f"the location {text} has backups of several clusters: give one of {', '.join(folders)}"
+            f"the location {location} has backups of several clusters: give one of "
+            f"{', '.join(folders)}"
         )
-    if not found:
+    if not backups:
         raise BackupError(
-            f"the location {text} has neither a node's data nor a whole backup: give the data "
+            f"the location {location} has neither a node's data nor a whole backup: give the data "
             "folder of a node, or <backup_folder>/<cluster id>"
         )
-    place = folder_of(found[0].at)
-    if not has_log(place):
+    backup_folder = folder_of(backups[0].at)
+    if not has_log(backup_folder):
         raise BackupError(
-            f"the location {place} has no archived log (log-....kept), so there is nothing to "
-            "replay"
+            f"the location {backup_folder} has no archived log (log-....kept), so there is nothing "
+            "to replay"
         )
-    folder = fetched_log(place, scratch, found[0].index)
-    starts = [_of_backup(one, scratch) for one in found]
-    return RecordedLog(place, starts, lambda after: kept_entries(folder, after))
+    folder = fetched_log(backup_folder, scratch, backups[0].index)
+    starts = [_of_backup(backup, scratch) for backup in backups]
+    return RecordedLog(backup_folder, starts, lambda after: archived_entries(folder, after))
 
 
-def leading_to(record: RecordedLog, file: str, scratch: Path) -> RecordedLog:
+def with_backup(recorded_log: RecordedLog, file: str, scratch: Path) -> RecordedLog:
     """Returns the recorded log with the backup at `file` as a further snapshot. Raises
     BackupError."""
-    starts = [*record.starts, *(_of_backup(one, scratch) for one in list_backups(file))]
-    return record._replace(starts=sorted(starts, key=lambda start: start.index))
+    starts = [*recorded_log.starts, *(_of_backup(one, scratch) for one in list_backups(file))]
+    return recorded_log._replace(starts=sorted(starts, key=lambda start: start.index))
 
 
 def _of_backup(backup: ListedBackup, scratch: Path) -> StartingState:
@@ -256,7 +263,7 @@ class IdlePeriod(NamedTuple):
     to_ms: int = 0
 
 
-def with_quiet_end(record: RecordedLog, to_ms: float, quiet: IdlePeriod) -> RecordedLog:
+def with_idle_end(recorded_log: RecordedLog, to_ms: float, idle_period: IdlePeriod) -> RecordedLog:
     """Extends a replay over the idle time after the last log entry, in which stuck jobs keep
     waiting.
 
@@ -265,29 +272,31 @@ def with_quiet_end(record: RecordedLog, to_ms: float, quiet: IdlePeriod) -> Reco
     """
 
     def entries(after: int) -> Iterator[tuple[int, int | None, bytes]]:
-        last, later = None, None
-        for each in record.entries(after):
+        last_entry, next_entry = None, None
+        for each in recorded_log.entries(after):
             if stamp_ms(each[2]) > to_ms:
-                later = each
+                next_entry = each
                 break
-            after, _, last = each
+            after, _, last_entry = each
             yield each
-        batch = _last_of(record, after) if last is None else decode_batch(last)
-        if batch is not None and (later or batch.now_ms >= quiet.from_ms):
-            end_ms = to_ms if later else min(quiet.to_ms, to_ms)
+        batch = (
+            _empty_batch_at(recorded_log, after) if last_entry is None else decode_batch(last_entry)
+        )
+        if batch is not None and (next_entry or batch.now_ms >= idle_period.from_ms):
+            end_ms = to_ms if next_entry else min(idle_period.to_ms, to_ms)
             if end_ms > batch.now_ms:
                 empty = structs.replace(batch, now_ms=round(end_ms), commands=[])
-                yield later[0] if later else after + 1, None, encode_batch(empty)
-        if later:  # This entry tells the reader that the log continues beyond the range.
-            yield later[0], None, later[2]
+                yield next_entry[0] if next_entry else after + 1, None, encode_batch(empty)
+        if next_entry:  # This entry tells the reader that the log continues beyond the range.
+            yield next_entry[0], None, next_entry[2]
 
-    return record._replace(entries=entries)
+    return recorded_log._replace(entries=entries)
 
 
-def _last_of(record: RecordedLog, index: int) -> Batch | None:
+def _empty_batch_at(recorded_log: RecordedLog, index: int) -> Batch | None:
     """Returns an empty batch with the epoch and time of the snapshot at `index`, if there is
     one."""
-    start = next((each for each in record.starts if each.index == index), None)
+    start = next((each for each in recorded_log.starts if each.index == index), None)
     if start is None:
         return None
     state = start.load()

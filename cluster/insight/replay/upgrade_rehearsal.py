@@ -95,7 +95,7 @@ class _DigestComparison:
         self._remaining_marks = sorted(marks, key=lambda mark: -mark.index)
         self._result = result
 
-    def pass_by(self, index: float, digest: int) -> None:
+    def compare_before(self, index: float, digest: int) -> None:
         """Compares the replayed `digest` with the cluster's unchecked digests from before entry
         `index`."""
         while self._remaining_marks and self._remaining_marks[-1].index < index:
@@ -110,29 +110,29 @@ class _DigestComparison:
             result.differs = result.differs or mark
 
 
-def rehearse(record: RecordedLog, reported: Iterable[DigestMark]) -> RehearsalResult:
+def rehearse(recorded_log: RecordedLog, reported: Iterable[DigestMark]) -> RehearsalResult:
     """Replays from the oldest snapshot to the end, or to the first snapshot after a mismatch.
     Raises BackupError."""
-    start, later = record.starts[0], record.starts[1:]
+    start, later_starts = recorded_log.starts[0], recorded_log.starts[1:]
     reported = [*reported]
     state, result = start.load(), RehearsalResult(start.index, start.index)
-    snapshots = [DigestMark("a snapshot", each.index, each.digest()) for each in later]
+    snapshots = [DigestMark("a snapshot", each.index, each.digest()) for each in later_starts]
     marks = _DigestComparison(
         [*(each for each in reported if each.index >= start.index), *snapshots], result
     )
-    comparison = _SnapshotComparison(later, result)
+    comparison = _SnapshotComparison(later_starts, result)
     bugs: list[str] = []
     Strictness.report = lambda bug: bugs.append(f"{type(bug).__name__}: {bug}")
 
     def observe(step: Step) -> None:
         if not result.differs:
-            marks.pass_by(step.index, state.digest)
-        comparison.pass_by(step.index, state)
+            marks.compare_before(step.index, state.digest)
+        comparison.compare_before(step.index, state)
 
-    reached = start.index
-    for step in replay(record._replace(is_strict=False), start, state, observe):
-        reached = step.index
-        if comparison.found or bugs or (result.differs and not comparison.has_remaining):
+    last_index = start.index
+    for step in replay(recorded_log._replace(is_strict=False), start, state, observe):
+        last_index = step.index
+        if comparison.differences or bugs or (result.differs and not comparison.has_remaining):
             break
         if result.differs:  # continue to the next snapshot
             continue
@@ -144,14 +144,17 @@ def rehearse(record: RecordedLog, reported: Iterable[DigestMark]) -> RehearsalRe
         if bugs or result.differs:
             result.commands = _commands(step)
     else:
-        marks.pass_by(float("inf"), state.digest)
-        comparison.pass_by(float("inf"), state)
-        known = [*(mark.index for mark in reported), *(each.index for each in later)]
-        result.is_short = max(known, default=0) > reached
+        marks.compare_before(float("inf"), state.digest)
+        comparison.compare_before(float("inf"), state)
+        expected_indexes = [
+            *(mark.index for mark in reported),
+            *(each.index for each in later_starts),
+        ]
+        result.is_short = max(expected_indexes, default=0) > last_index
     result.bugs = bugs[:1]
     result.level, result.at_ms = state.level, state.now_ms
-    if comparison.found:
-        result.fields = _fields(record, start, result, comparison.found)
+    if comparison.differences:
+        result.fields = _fields(recorded_log, start, result, comparison.differences)
     return result
 
 
@@ -159,24 +162,24 @@ class _SnapshotComparison:
     """Compares the full state with the cluster's last snapshot, or with the first one after a
     digest mismatch."""
 
-    def __init__(self, later: Sequence[StartingState], result: RehearsalResult) -> None:
-        self._later = [*later]
+    def __init__(self, later_starts: Sequence[StartingState], result: RehearsalResult) -> None:
+        self._remaining_snapshots = [*later_starts]
         self._result = result
-        self.found: list[Difference] = []
+        self.differences: list[Difference] = []
 
     @property
     def has_remaining(self) -> bool:
-        return bool(self._later)
+        return bool(self._remaining_snapshots)
 
-    def pass_by(self, index: float, state: State) -> None:
+    def compare_before(self, index: float, state: State) -> None:
         """Compares the replayed `state` with a snapshot from before entry `index`, if that snapshot
         is the last one or a digest has already differed. Other snapshots are skipped."""
-        while self._later and self._later[0].index < index:
-            reported = self._later.pop(0)
-            if self._result.differs or not self._later:
-                self.found = [*differences(state, reported.load())]
+        while self._remaining_snapshots and self._remaining_snapshots[0].index < index:
+            reported = self._remaining_snapshots.pop(0)
+            if self._result.differs or not self._remaining_snapshots:
+                self.differences = [*differences(state, reported.load())]
                 self._result.states += 1
-                self._later = []
+                self._remaining_snapshots = []
 
 
 def _commands(step: Step) -> list[str]:
@@ -184,14 +187,20 @@ def _commands(step: Step) -> list[str]:
 
 
 def _fields(
-    record: RecordedLog, start: StartingState, result: RehearsalResult, found: Sequence[Difference]
+    recorded_log: RecordedLog,
+    start: StartingState,
+    result: RehearsalResult,
+    field_differences: Sequence[Difference],
 ) -> list[Field]:
     """Returns the fields in which the replayed state differs from the cluster's, each with the
     commands that changed it. The most recently changed field comes first."""
-    last = result.differs.index if result.differs else result.last
-    made = origins(record, start, last, [each.place for each in found])
+    last_index = result.differs.index if result.differs else result.last
+    field_origins = origins(
+        recorded_log, start, last_index, [each.place for each in field_differences]
+    )
     fields = [
-        Field(*each.place, each.here, each.there, *made.get(each.place, ())) for each in found
+        Field(*each.place, each.here, each.there, *field_origins.get(each.place, ()))
+        for each in field_differences
     ]
     return sorted(fields, key=lambda each: -(each.entry or 0))
 
@@ -230,39 +239,44 @@ def name_of(command: object) -> str:
 
 
 def origins(
-    record: RecordedLog, start: StartingState, last: int, places: Sequence[StateLocation]
+    recorded_log: RecordedLog,
+    start: StartingState,
+    last_index: int,
+    locations: Sequence[StateLocation],
 ) -> dict[StateLocation, Origin]:
     """Finds the commands that changed fields whose replayed values differ from the cluster's. It
-    replays from `start` through entry `last`, and omits places that did not change."""
+    replays from `start` through entry `last_index`, and omits places that did not change."""
     state, found = start.load(), dict[StateLocation, Origin]()
-    known = {place: value(state, place) for place in places}
-    for index, _, entry in record.entries(start.index):
-        if index > last:
+    values = {location: value_at(state, location) for location in locations}
+    for index, _, entry in recorded_log.entries(start.index):
+        if index > last_index:
             break
         batch = decode_batch(entry)
-        watched = _ObservedCommands(batch.commands, partial(_note, state, known, found, index))
+        watched = _ObservedCommands(
+            batch.commands, partial(_record_changes, state, values, found, index)
+        )
         apply(state, Batch(batch.epoch, batch.now_ms, watched, batch.setbacks))
     return found
 
 
-def _note(
+def _record_changes(
     state: State,
-    known: dict[StateLocation, str | None],
-    found: dict[StateLocation, Origin],
+    values: dict[StateLocation, str | None],
+    field_origins: dict[StateLocation, Origin],
     entry: int,
     command: str,
 ) -> None:
-    for place, before in known.items():
-        now = value(state, place)
-        if now != before:
-            first = found[place][2:] if place in found else (entry, command)
-            known[place], found[place] = now, Origin(entry, command, *first)
+    for location, before in values.items():
+        current = value_at(state, location)
+        if current != before:
+            first = field_origins[location][2:] if location in field_origins else (entry, command)
+            values[location], field_origins[location] = current, Origin(entry, command, *first)
 
 
 # -- state diff ------------------------------------------------------------------------------------
 # Lists the differences between the state that this release replayed and the cluster's state.
 
-EACH_MAX = 3  # differences per kind; further ones usually follow from these
+DIFFERENCES_PER_KIND_MAX = 3  # differences per kind; further ones usually follow from these
 CHARACTERS_MAX = 200
 
 
@@ -283,76 +297,78 @@ class Difference(NamedTuple):
     there: str
 
 
-def differences(here: State, there: State) -> Iterator[Difference]:
-    """Yields where the replayed state differs from the cluster's, at most EACH_MAX times per kind
-    of row. Comparing equal states takes a second per million jobs."""
-    if _checksum(here) == _checksum(there):
+def differences(replayed: State, recorded: State) -> Iterator[Difference]:
+    """Yields where the replayed state differs from the cluster's, at most DIFFERENCES_PER_KIND_MAX
+    times per kind of row. Comparing equal states takes a second per million jobs."""
+    if _checksum(replayed) == _checksum(recorded):
         return
-    for kind in ("cluster", "job", "schedule", "request", "unique", *here.tables.standalone):
-        yield from islice(_of_kind(kind, here, there), EACH_MAX)
+    for kind in ("cluster", "job", "schedule", "request", "unique", *replayed.tables.standalone):
+        yield from islice(_differences_of_kind(kind, replayed, recorded), DIFFERENCES_PER_KIND_MAX)
 
 
-def value(state: State, place: StateLocation) -> str | None:
+def value_at(state: State, location: StateLocation) -> str | None:
     """Returns one row or field of the state as text, or None if the row does not exist."""
-    row = _row(state, place.kind, place.name)
+    row = _row(state, location.kind, location.name)
     if row is None:
         return None
-    for step in filter(None, place.field.split(".")):
+    for segment in filter(None, location.field.split(".")):
         if isinstance(row, (list, tuple)):
-            row = row[int(step)] if int(step) < len(row) else None
+            row = row[int(segment)] if int(segment) < len(row) else None
         else:
-            row = row.get(step) if isinstance(row, dict) else getattr(row, step, None)
+            row = row.get(segment) if isinstance(row, dict) else getattr(row, segment, None)
     return _as_text(row)
 
 
 def _checksum(state: State) -> int:
-    found = 0
+    checksum = 0
     for record in snapshot.dump(state):
-        found = crc32(record, found)
-    return found
+        checksum = crc32(record, checksum)
+    return checksum
 
 
-def _of_kind(kind: str, here: State, there: State) -> Iterator[Difference]:
-    for one, other in zip_longest(_rows(here, kind), _rows(there, kind)):
-        if one is None or other is None or one[0] != other[0]:
-            name, is_here = (one or other)[0], one is not None
-            if one is not None and _row(there, kind, one[0]) is not None:
-                name, is_here = (other or one)[0], False
+def _differences_of_kind(kind: str, replayed: State, recorded: State) -> Iterator[Difference]:
+    for replayed_row, recorded_row in zip_longest(_rows(replayed, kind), _rows(recorded, kind)):
+        if replayed_row is None or recorded_row is None or replayed_row[0] != recorded_row[0]:
+            name, is_replayed = (replayed_row or recorded_row)[0], replayed_row is not None
+            if replayed_row is not None and _row(recorded, kind, replayed_row[0]) is not None:
+                name, is_replayed = (recorded_row or replayed_row)[0], False
             texts = ("is there", "is missing")
-            yield Difference(StateLocation(kind, name, ""), *(texts if is_here else texts[::-1]))
-            return  # later rows are no longer aligned
-        for field, *values in _differing_fields(one[1], other[1], ""):
-            yield Difference(StateLocation(kind, one[0], field), *map(_as_text, values))
-
-
-def _differing_fields(here: Any, there: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
-    """Recursively yields the path and both values of each field that differs."""
-    if type(here) is not type(there):
-        yield path, here, there
-    elif isinstance(here, Struct):
-        for name in here.__struct_fields__:
-            yield from _differing_fields(
-                getattr(here, name), getattr(there, name), _child_path(path, name)
+            yield Difference(
+                StateLocation(kind, name, ""), *(texts if is_replayed else texts[::-1])
             )
-    elif isinstance(here, dict) and here.keys() == there.keys():
-        for name, each in here.items():
-            yield from _differing_fields(each, there[name], _child_path(path, str(name)))
-    elif isinstance(here, (list, tuple)) and len(here) == len(there):
-        for place, each in enumerate(here):
-            yield from _differing_fields(each, there[place], _child_path(path, str(place)))
-    elif here != there:
-        yield path, here, there
+            return  # later rows are no longer aligned
+        for field, *values in _differing_fields(replayed_row[1], recorded_row[1], ""):
+            yield Difference(StateLocation(kind, replayed_row[0], field), *map(_as_text, values))
+
+
+def _differing_fields(replayed: Any, recorded: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
+    """Recursively yields the path and both values of each field that differs."""
+    if type(replayed) is not type(recorded):
+        yield path, replayed, recorded
+    elif isinstance(replayed, Struct):
+        for name in replayed.__struct_fields__:
+            yield from _differing_fields(
+                getattr(replayed, name), getattr(recorded, name), _child_path(path, name)
+            )
+    elif isinstance(replayed, dict) and replayed.keys() == recorded.keys():
+        for name, each in replayed.items():
+            yield from _differing_fields(each, recorded[name], _child_path(path, str(name)))
+    elif isinstance(replayed, (list, tuple)) and len(replayed) == len(recorded):
+        for index, each in enumerate(replayed):
+            yield from _differing_fields(each, recorded[index], _child_path(path, str(index)))
+    elif replayed != recorded:
+        yield path, replayed, recorded
 
 
 def _child_path(path: str, name: str) -> str:
     return f"{path}.{name}" if path else name
 
 
-def _as_text(found: Any) -> str:
+def _as_text(field_value: Any) -> str:
     try:
-        text = found.decode() if isinstance(found, bytes) else str(found)
+        text = field_value.decode() if isinstance(field_value, bytes) else str(field_value)
     except UnicodeDecodeError:
-        text = found.hex()
+        text = field_value.hex()
     return text if len(text) <= CHARACTERS_MAX else text[: CHARACTERS_MAX - 3] + "..."
 
 
@@ -373,7 +389,7 @@ def _rows(state: State, kind: str) -> Iterator[tuple[str, Any]]:
         return ((name, _comparable_fields(row)) for name, row in named.items())
     table = tables.standalone[kind]
     if isinstance(table, RecordTable):
-        return ((str(place), record) for place, record in enumerate(table.records()))
+        return ((str(index), record) for index, record in enumerate(table.records()))
     return ((_as_text(getattr(row, row.__struct_fields__[0])), row) for row in table.rows())
 
 
@@ -382,7 +398,8 @@ def _row(state: State, kind: str, name: str) -> Any:
     if kind == "cluster":
         names = (
             "now_ms", "epoch", "next_job_id", "next_worker_id", "next_schedule_id", "totals",
-            "releases", "missed", "level", "setbacks", "leaps", "version_gone",
+            "library_releases", "missed_occurrences", "level", "setbacks", "forward_jumps",
+            "max_deleted_version",
         )  # fmt: skip
         return {each: getattr(state, each) for each in names}
     if kind == "job":

@@ -12,17 +12,17 @@ from zlib import crc32
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
-from cluster.insight.scaling.run_time_estimates import Read, RunTimes
+from cluster.insight.scaling.run_time_estimates import ReadTotals, RunTimes
 from cluster.insight.scaling.slot_demand import (
     DemandGroup,
     SlotDemand,
+    add_expected_slots,
+    compute_demands,
     count_waiting,
-    expect,
-    needs,
 )
-from cluster.insight.scaling.worker_pools import LabelledPools, SameCode, build_pools
+from cluster.insight.scaling.worker_pools import LabelledPools, UnlabelledPools, build_pools
 from cluster.machine.time.soon_due_estimate import Kind, count_due_until
-from cluster.machine.workers.job_requirements import RESOURCE
+from cluster.machine.workers.job_requirements import RESOURCE_PREFIX
 from cluster.machine.workers.remembered_pools import PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
 from cluster.projections.lazy_prometheus_client import gauge
@@ -32,17 +32,17 @@ if TYPE_CHECKING:
 
     from cluster.actors.workers.registry import WorkerRegistry
     from cluster.history.background_writer import History
-    from cluster.insight.scaling.arrival_prediction import Expected, Patterns
+    from cluster.insight.scaling.arrival_prediction import ArrivalPredictor, ExpectedArrivals
     from cluster.machine.effects import Effects
     from cluster.raft_state import RaftState
 
-ASSUMED_MS = 60_000
-MIN_MS, MAX_MS = 15_000, 600_000
-KEPT = 3  # measurements kept per pool; the longest is used
+ASSUMED_STARTUP_MS = 60_000
+STARTUP_MIN_MS, STARTUP_MAX_MS = 15_000, 600_000
+MEASUREMENTS_KEPT = 3  # measurements kept per pool; the longest is used
 
 SATISFIED, MEASURED = 0, -1
 
-PAUSE_MS = 1_000
+CACHE_MIN_MS = 1_000
 IDLE_FACTOR = 50  # computing takes at most a fiftieth of the time, per target
 TARGETS_MAX = 5  # target waits whose results are cached
 POOLS_SHOWN_MAX = 100  # in metrics
@@ -57,30 +57,32 @@ class StartupTimes:
 
     def __init__(self) -> None:
         # when more workers were first wanted, or SATISFIED or MEASURED
-        self._asked_ms: dict[PoolKey, int] = {}
-        self._took_ms: dict[PoolKey, deque[int]] = {}
+        self._wanted_since_ms: dict[PoolKey, int] = {}
+        self._startup_ms: dict[PoolKey, deque[int]] = {}
 
     def of(self, pool: PoolKey) -> int:
-        return max(self._took_ms.get(pool, (ASSUMED_MS,)))
+        return max(self._startup_ms.get(pool, (ASSUMED_STARTUP_MS,)))
 
-    def observe(self, found: dict[PoolKey, SlotDemand], now_ms: int) -> None:
+    def observe(self, demands: dict[PoolKey, SlotDemand], now_ms: int) -> None:
         """Records which pools want more workers, and measures the delay when one has registered."""
-        for gone in self._asked_ms.keys() - found.keys():
-            del self._asked_ms[gone]
-            self._took_ms.pop(gone, None)
-        for key, need in found.items():
-            asked_ms = self._asked_ms.get(key, SATISFIED)
-            if need.wanted_workers() <= need.pool.workers:
-                self._asked_ms[key] = SATISFIED
-            elif asked_ms == SATISFIED:
-                self._asked_ms[key] = now_ms
-            elif asked_ms != MEASURED and need.pool.newest_ms > asked_ms:
-                took_ms = min(max(need.pool.newest_ms - asked_ms, MIN_MS), MAX_MS)
-                self._took_ms.setdefault(key, deque(maxlen=KEPT)).append(took_ms)
-                self._asked_ms[key] = MEASURED
+        for removed_pool in self._wanted_since_ms.keys() - demands.keys():
+            del self._wanted_since_ms[removed_pool]
+            self._startup_ms.pop(removed_pool, None)
+        for key, demand in demands.items():
+            wanted_since_ms = self._wanted_since_ms.get(key, SATISFIED)
+            if demand.wanted_workers() <= demand.pool.workers:
+                self._wanted_since_ms[key] = SATISFIED
+            elif wanted_since_ms == SATISFIED:
+                self._wanted_since_ms[key] = now_ms
+            elif wanted_since_ms != MEASURED and demand.pool.newest_ms > wanted_since_ms:
+                took_ms = min(
+                    max(demand.pool.newest_ms - wanted_since_ms, STARTUP_MIN_MS), STARTUP_MAX_MS
+                )
+                self._startup_ms.setdefault(key, deque(maxlen=MEASUREMENTS_KEPT)).append(took_ms)
+                self._wanted_since_ms[key] = MEASURED
 
 
-class _CachedNeeds(NamedTuple):
+class _CachedDemands(NamedTuple):
     """A cached scaling recommendation. `changes` is the count of worker changes when it was
     computed."""
 
@@ -89,16 +91,16 @@ class _CachedNeeds(NamedTuple):
     changes: int
 
 
-def names_of(keys: Iterable[PoolKey]) -> dict[PoolKey, str]:
+def pool_names(keys: Iterable[PoolKey]) -> dict[PoolKey, str]:
     """Names pools by their label, or else by their queues. Pools with the same name get a suffix
     that is a hash of their key."""
-    named: dict[str, list[PoolKey]] = {}
+    keys_by_name: dict[str, list[PoolKey]] = {}
     for key in keys:
-        named.setdefault(key[0] or ",".join(key[1]), []).append(key)
+        keys_by_name.setdefault(key[0] or ",".join(key[1]), []).append(key)
     return {
-        key: name if len(same) == 1 else f"{name}#{crc32(repr(key).encode()) & 0xFFFF:04x}"
-        for name, same in named.items()
-        for key in same
+        key: name if len(same_name) == 1 else f"{name}#{crc32(repr(key).encode()) & 0xFFFF:04x}"
+        for name, same_name in keys_by_name.items()
+        for key in same_name
     }
 
 
@@ -111,14 +113,14 @@ class Scaling:
         ready: ReadyQueues,
         registry: WorkerRegistry,
         clock: Clock,
-        read_totals: Read,
+        read_totals: ReadTotals,
         target_s: float,
         history: History | None = None,
     ) -> None:
         """Sets up the service. With `history`, the needs include the jobs that usually arrive at
         this time."""
         self._history = history
-        self._patterns: Patterns | None = None  # created on first use
+        self._predictor: ArrivalPredictor | None = None  # created on first use
         self._raft = raft
         self._ready = ready
         self._registry = registry
@@ -126,68 +128,75 @@ class Scaling:
         self._target_s = target_s
         self.times = RunTimes(read_totals, clock)
         raft.on_effects(self.times.learn, "jobs_finished")
-        self._changes = 0  # of workers
+        self._worker_changes = 0  # of workers
         raft.on_effects(self._on_workers, "workers_changed")
-        self._lead = StartupTimes()
-        self._cache: dict[float, _CachedNeeds] = {}  # by target
+        self._startup_times = StartupTimes()
+        self._cache: dict[float, _CachedDemands] = {}  # by target
         self._computing = asyncio.Lock()
         self._releasing = asyncio.Lock()
         self._refresh: asyncio.Task[Needs] | None = None
 
     def _on_workers(self, effects: Effects, _index: int) -> None:
-        self._changes += 1
+        self._worker_changes += 1
 
-    async def recommend(self, target_s: float = 0, *, misses_one: bool = False) -> Needs:
+    async def recommend(self, target_s: float = 0, *, check_worker_changes: bool = False) -> Needs:
         """Returns what each pool needs so that no job waits longer than `target_s` (0 means the
-        configured target). With `misses_one`, bypasses the cache if workers have changed."""
+        configured target). With `check_worker_changes`, bypasses the cache if workers have
+        changed."""
         target_s = target_s or self._target_s
         async with self._computing:
             cached = self._cache.get(target_s)
             if (
                 cached is not None
                 and self.clock.monotonic_ms() < cached.until_ms
-                and not (misses_one and cached.changes != self._changes)
+                and not (check_worker_changes and cached.changes != self._worker_changes)
             ):
                 return cached.found
-            changes = self._changes
+            changes = self._worker_changes
             await self.times.refresh()
-            expected = await self._expected()
+            expected = await self._expected_arrivals()
             slices = Slices(self.clock)
-            found = await self._find(slices, target_s, expected)
+            demands = await self._compute_demands(slices, target_s, expected)
             if target_s == self._target_s:
-                self._lead.observe(found, self._raft.now_ms)
+                self._startup_times.observe(demands, self._raft.now_ms)
             self._cache.pop(target_s, None)
             while len(self._cache) >= TARGETS_MAX:
                 del self._cache[next(iter(self._cache))]
-            pause_ms = max(PAUSE_MS, IDLE_FACTOR * slices.worked_ms)
-            self._cache[target_s] = _CachedNeeds(
-                found, self.clock.monotonic_ms() + pause_ms, changes
+            pause_ms = max(CACHE_MIN_MS, IDLE_FACTOR * slices.worked_ms)
+            self._cache[target_s] = _CachedDemands(
+                demands, self.clock.monotonic_ms() + pause_ms, changes
             )
-            return found
+            return demands
 
-    async def _find(self, slices: Slices, target_s: float, expected: Expected) -> Needs:
+    async def _compute_demands(
+        self, slices: Slices, target_s: float, expected: ExpectedArrivals
+    ) -> Needs:
         state, now_ms = self._raft.state, self._raft.now_ms
         groups = await slices.run(count_waiting(self._ready, state))
-        soon = await slices.run(count_due_until(state, now_ms + MAX_MS))
-        groups += [DemandGroup(kind, jobs, due_ms) for (kind, due_ms), jobs in soon.items()]
-        there = await slices.run(
+        due_soon = await slices.run(count_due_until(state, now_ms + STARTUP_MAX_MS))
+        groups += [DemandGroup(kind, jobs, due_ms) for (kind, due_ms), jobs in due_soon.items()]
+        pools = await slices.run(
             build_pools(state, _relevant_labels(group.kind for group in groups), now_ms)
         )
-        self.times.running_s = there.running_s
-        found = await slices.run(
-            needs(state, there, groups, self.times, target_s, now_ms, self._lead.of)
+        self.times.running_s = pools.running_s
+        demands = await slices.run(
+            compute_demands(
+                state, pools, groups, self.times, target_s, now_ms, self._startup_times.of
+            )
         )
         if expected:
-            await slices.run(expect(state, there, found, expected, self.times, now_ms))
-        return found
+            await slices.run(
+                add_expected_slots(state, pools, demands, expected, self.times, now_ms)
+            )
+        return demands
 
-    async def _expected(self) -> Expected:
+    async def _expected_arrivals(self) -> ExpectedArrivals:
         if self._history is None:
             return {}
-        from cluster.insight.scaling.arrival_prediction import Patterns
+        from cluster.insight.scaling.arrival_prediction import ArrivalPredictor
 
-        self._patterns = self._patterns or Patterns(self._history)
-        return await self._patterns.expected(self._raft.now_ms)
+        self._predictor = self._predictor or ArrivalPredictor(self._history)
+        return await self._predictor.expected(self._raft.now_ms)
 
     # -- leaving ---------------------------------------------------------------------------------
 
@@ -201,48 +210,48 @@ class Scaling:
         draining, so repeating the call gives the same result.
         """
         async with self._releasing:  # concurrent requests would otherwise pick the same workers
-            leaving, found = list[WorkerRow](), list[WorkerRow]()
+            draining, active = list[WorkerRow](), list[WorkerRow]()
             for row in await self._workers_of(pool):
-                (leaving if row.draining else found).append(row)
+                (draining if row.draining else active).append(row)
             if keep is not None:
-                count = max(len(found) - keep, 0)
+                count = max(len(active) - keep, 0)
             # On a tie, drain the newest worker, which has the coldest caches.
-            chosen = nsmallest(count, found, key=lambda row: (len(row.running), -row.id))
+            chosen = nsmallest(count, active, key=lambda row: (len(row.running), -row.id))
             done = await asyncio.gather(*(self._registry.drain(row.id) for row in chosen))
-            left = [row for row, is_known in zip(chosen, done, strict=True) if is_known]
+            drained = [row for row, is_known in zip(chosen, done, strict=True) if is_known]
             if keep is not None:
-                left += leaving
-            return sorted(left, key=lambda row: row.id)
+                drained += draining
+            return sorted(drained, key=lambda row: row.id)
 
     async def _workers_of(self, pool: PoolKey) -> list[WorkerRow]:
-        slices, same = Slices(self.clock), SameCode()
+        slices, unlabelled = Slices(self.clock), UnlabelledPools()
         rows = list(self._raft.state.tables.workers.values())
         if pool[0]:
-            return await self._labelled(pool, rows, slices)
-        same.add(pool)
+            return await self._labelled_workers(pool, rows, slices)
+        unlabelled.add(pool)
         for row in rows:
             await slices.step()
-            same.add(pool_of(row.spec))
-        found, key = list[WorkerRow](), same.pool(pool)
+            unlabelled.add(pool_of(row.spec))
+        workers, key = list[WorkerRow](), unlabelled.pool(pool)
         for row in rows:
             await slices.step()
-            if same.pool(pool_of(row.spec)) == key:
-                found.append(row)
-        return found
+            if unlabelled.pool(pool_of(row.spec)) == key:
+                workers.append(row)
+        return workers
 
-    async def _labelled(
+    async def _labelled_workers(
         self, pool: PoolKey, rows: list[WorkerRow], slices: Slices
     ) -> list[WorkerRow]:
         """Returns the workers of a pool that is defined by a `pool` label. The caller's API key was
         checked against the pool's queues, so a worker that has just come with other queues is left
         out."""
-        labelled, queues, found = LabelledPools(self._raft.state), set(pool[1]), list[WorkerRow]()
+        labelled, queues, workers = LabelledPools(self._raft.state), set(pool[1]), list[WorkerRow]()
         owner = labelled.owner(pool)
         for row in rows:
             await slices.step()
             if queues.issuperset(row.spec.queues) and labelled.owner(pool_of(row.spec)) == owner:
-                found.append(row)
-        return found
+                workers.append(row)
+        return workers
 
     # -- metrics ---------------------------------------------------------------------------------
 
@@ -259,23 +268,23 @@ class Scaling:
 
 def _relevant_labels(kinds: Iterable[Kind]) -> set[str]:
     """Returns the worker labels that these job kinds require, avoid or use as resources."""
-    found = set[str]()
+    labels = set[str]()
     for wants in {kind.wants for kind in kinds if kind.wants is not None}:
-        found.update(name for name, _ in (*wants.requires, *wants.avoids))
-        found.update(RESOURCE + name for name, _ in wants.resources)
-    return found
+        labels.update(name for name, _ in (*wants.requires, *wants.avoids))
+        labels.update(RESOURCE_PREFIX + name for name, _ in wants.resources)
+    return labels
 
 
-def _metrics(found: Needs) -> Iterable[Metric]:
+def _metrics(demands: Needs) -> Iterable[Metric]:
     slots = gauge("quorate_pool_slots", "Slots of a pool of workers", labels=["pool", "kind"])
     workers = gauge("quorate_pool_workers", "Workers of a pool", labels=["pool", "kind"])
-    names = names_of(found)
+    names = pool_names(demands)
     for key in nsmallest(POOLS_SHOWN_MAX, names, key=names.__getitem__):
-        need, name = found[key], names[key]
-        slots.add_metric([name, "wanted"], need.wanted_slots)
-        slots.add_metric([name, "present"], need.pool.slots)
-        slots.add_metric([name, "busy"], need.pool.busy)
-        slots.add_metric([name, "expected"], round(need.expected_slots))
-        workers.add_metric([name, "wanted"], need.wanted_workers())
-        workers.add_metric([name, "present"], need.pool.workers)
+        demand, name = demands[key], names[key]
+        slots.add_metric([name, "wanted"], demand.wanted_slots)
+        slots.add_metric([name, "present"], demand.pool.slots)
+        slots.add_metric([name, "busy"], demand.pool.busy)
+        slots.add_metric([name, "expected"], round(demand.expected_slots))
+        workers.add_metric([name, "wanted"], demand.wanted_workers())
+        workers.add_metric([name, "present"], demand.pool.workers)
     return [slots, workers]

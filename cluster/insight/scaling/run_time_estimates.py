@@ -19,19 +19,19 @@ from cluster.machine.effects import Effects
 log = logging.getLogger("quorate.scaling")
 
 ASSUMED_S = 10.0  # for a task that has never finished
-DAYS = 30
-PAUSE_MS = 30_000  # between reads; the history's totals lag about as much
+HISTORY_DAYS = 30
+RELOAD_INTERVAL_MS = 30_000  # between reads; the history's totals lag about as much
 IDLE_FACTOR = 20  # so at most a twentieth of the time goes into reading
 FIRST_WAIT_S = 2.0
 RECENT_MAX = 10_000  # tasks and lanes
 RECENT_MS = 600_000  # a moving average expires this long after its last job
-KNOWN_WEIGHT, WEIGHT_MAX = 20, 200  # in jobs: the history's weight, and the cap on the total
+HISTORY_WEIGHT, WEIGHT_MAX = 20, 200  # in jobs: the history's weight, and the cap on the total
 
-Read = Callable[[int, int, str], Awaitable[Mapping[Key, Total]]]
+ReadTotals = Callable[[int, int, str], Awaitable[Mapping[Key, Total]]]
 Lane = tuple[str, str]
 
 
-class Recent(NamedTuple):
+class MovingAverage(NamedTuple):
     weight: int
     mean_s: float
     ended_ms: int
@@ -40,17 +40,17 @@ class Recent(NamedTuple):
 class RunTimes:
     """Mean run times by queue and task. A task's other queues are the fallback for a new queue."""
 
-    def __init__(self, read: Read, clock: Clock) -> None:
+    def __init__(self, read: ReadTotals, clock: Clock) -> None:
         self._read = read
         self._clock = clock
-        self._of_lane: dict[Lane, float] = {}
-        self._of_task: dict[str, float] = {}
-        self._recent: dict[str | Lane, Recent] = {}
+        self._mean_by_lane: dict[Lane, float] = {}
+        self._mean_by_task: dict[str, float] = {}
+        self._moving_averages: dict[str | Lane, MovingAverage] = {}
         self._reading: asyncio.Task[None] | None = None
         self._due_ms = 0
         self.running_s: Mapping[str, float] = {}  # the longest current run time seen per task
 
-    def usual_s(self, queue: str, name: str) -> float:
+    def estimate_s(self, queue: str, name: str) -> float:
         return self.known_s(queue, name) or max(self.running_s.get(name, 0.0), ASSUMED_S)
 
     def of_task(self, name: str) -> float:
@@ -59,32 +59,36 @@ class RunTimes:
     def known_s(self, queue: str, name: str) -> float | None:
         """Returns the measured mean run time, or None if there is no measurement."""
         lane = queue, name
-        recent = self._recent.get(lane)
-        return recent.mean_s if recent else self._of_lane.get(lane) or self._task_s(name)
+        recent = self._moving_averages.get(lane)
+        return recent.mean_s if recent else self._mean_by_lane.get(lane) or self._task_s(name)
 
     def _task_s(self, name: str) -> float | None:
-        recent = self._recent.get(name)
-        return recent.mean_s if recent else self._of_task.get(name)
+        recent = self._moving_averages.get(name)
+        return recent.mean_s if recent else self._mean_by_task.get(name)
 
     def learn(self, effects: Effects, _index: int) -> None:
         """Updates the moving averages with one sample from the jobs that a log entry finished."""
         if not effects.jobs_finished:
             return
-        finished = effects.jobs_finished.like_last()
+        finished = effects.jobs_finished.peek_last()
         begun_ms, lane = finished.job.started_ms, finished.job.spec_row.lane
-        if begun_ms and len(self._recent) < RECENT_MAX:
+        if begun_ms and len(self._moving_averages) < RECENT_MAX:
             took_s = max(finished.finished_ms - begun_ms, 1) / 1000
-            self._add(lane, self._of_lane.get(lane), took_s, finished.finished_ms)
-            self._add(lane[1], self._of_task.get(lane[1]), took_s, finished.finished_ms)
+            self._add_sample(lane, self._mean_by_lane.get(lane), took_s, finished.finished_ms)
+            self._add_sample(lane[1], self._mean_by_task.get(lane[1]), took_s, finished.finished_ms)
 
-    def _add(self, key: str | Lane, known_s: float | None, took_s: float, now_ms: int) -> None:
+    def _add_sample(
+        self, key: str | Lane, history_mean_s: float | None, took_s: float, now_ms: int
+    ) -> None:
         weight, mean_s = 0, 0.0
-        if recent := self._recent.get(key):
+        if recent := self._moving_averages.get(key):
             weight, mean_s, _ = recent
-        elif known_s:
-            weight, mean_s = KNOWN_WEIGHT, known_s
+        elif history_mean_s:
+            weight, mean_s = HISTORY_WEIGHT, history_mean_s
         weight = min(weight + 1, WEIGHT_MAX)
-        self._recent[key] = Recent(weight, mean_s + (took_s - mean_s) / weight, now_ms)
+        self._moving_averages[key] = MovingAverage(
+            weight, mean_s + (took_s - mean_s) / weight, now_ms
+        )
 
     async def refresh(self) -> None:
         """Reloads the history's totals if they are stale. Waits only for the first load, and only
@@ -104,10 +108,14 @@ class RunTimes:
     async def _read_all(self) -> None:
         begun_ms = self._clock.monotonic_ms()
         try:
-            found = await self._read(DAY_MS, self._clock.now_ms() - DAYS * DAY_MS, "task")
-            self._of_lane, self._of_task = await asyncio.to_thread(_mean_run_times, found)
+            totals = await self._read(DAY_MS, self._clock.now_ms() - HISTORY_DAYS * DAY_MS, "task")
+            self._mean_by_lane, self._mean_by_task = await asyncio.to_thread(
+                _mean_run_times, totals
+            )
             since_ms = self._clock.now_ms() - RECENT_MS
-            self._recent = {k: v for k, v in self._recent.items() if v.ended_ms > since_ms}
+            self._moving_averages = {
+                k: v for k, v in self._moving_averages.items() if v.ended_ms > since_ms
+            }
         except HistoryError as error:
             log.warning(
                 "scaling keeps its previous run time estimates, because the history cannot "
@@ -116,16 +124,16 @@ class RunTimes:
             )
         finally:
             now_ms = self._clock.monotonic_ms()
-            self._due_ms = now_ms + max(PAUSE_MS, IDLE_FACTOR * (now_ms - begun_ms))
+            self._due_ms = now_ms + max(RELOAD_INTERVAL_MS, IDLE_FACTOR * (now_ms - begun_ms))
             self._reading = None
 
 
-def _mean_run_times(found: Mapping[Key, Total]) -> tuple[dict[Lane, float], dict[str, float]]:
+def _mean_run_times(totals: Mapping[Key, Total]) -> tuple[dict[Lane, float], dict[str, float]]:
     lanes, tasks = defaultdict[Lane, Total](Total), defaultdict[str, Total](Total)
-    for key, total in found.items():
-        for one in (lanes[key.queue, key.name], tasks[key.name]) if key.name else ():
-            one.ran += total.ran
-            one.busy_ms += total.busy_ms
+    for key, total in totals.items():
+        for aggregate in (lanes[key.queue, key.name], tasks[key.name]) if key.name else ():
+            aggregate.ran += total.ran
+            aggregate.busy_ms += total.busy_ms
     return (
         {lane: each.busy_ms / each.ran / 1000 for lane, each in lanes.items() if each.ran},
         {name: each.busy_ms / each.ran / 1000 for name, each in tasks.items() if each.ran},

@@ -40,17 +40,17 @@ class SlotDemand:
         self.occupied = 0.0  # slots that running jobs keep
         self.waiting = self.due = self.work_s = 0.0
         self.expected_slots = 0.0  # for the jobs that usually arrive at this time
-        self.held = Counter[str]()  # jobs, by the gate that holds them
+        self.blocked = Counter[str]()  # jobs, by the gate that holds them
 
     @property
     def wanted_slots(self) -> int:
         """The slots that the pool needs for its running, waiting and soon due jobs. The predicted
         arrivals include jobs that have already arrived, so the prediction is a floor and is not
         added."""
-        asked = self.occupied + self.slots
+        needed = self.occupied + self.slots
         return max(
             self.pool.busy,
-            math.ceil(round(asked, 2)),
+            math.ceil(round(needed, 2)),
             int(self.slots > 0),
             round(self.expected_slots),
         )
@@ -58,7 +58,7 @@ class SlotDemand:
     def wanted_workers(self, slots: int = 0) -> int:
         """Returns the workers needed. `slots` is the assumed worker size for a pool that never had
         one, and 0 means the default."""
-        return math.ceil(round(self.wanted_slots / self.pool.slots_each(slots), 2))
+        return math.ceil(round(self.wanted_slots / self.pool.slots_per_worker(slots), 2))
 
 
 def occupied_fraction(run_s: float, target_s: float) -> float:
@@ -67,7 +67,7 @@ def occupied_fraction(run_s: float, target_s: float) -> float:
     return run_s / 2 / target_s if run_s <= target_s else 1 - target_s / 2 / run_s
 
 
-def needs(
+def compute_demands(
     state: State,
     pools: WorkerPools,
     groups: Iterable[DemandGroup],
@@ -76,45 +76,45 @@ def needs(
     now_ms: int,
     lead_ms: Callable[[PoolKey], int],
 ) -> Steps[dict[PoolKey, SlotDemand]]:
-    found = {pool: SlotDemand(pool, lead_ms(key)) for key, pool in pools.pools.items()}
-    held = yield from _keep(state, pools, found, times, target_s)
-    limits = Limits(state, held)
+    pool_demands = {pool: SlotDemand(pool, lead_ms(key)) for key, pool in pools.pools.items()}
+    occupancy = yield from _estimate_occupancy(state, pools, pool_demands, times, target_s)
+    limits = LimitCapacity(state, occupancy)
     shared = Counter[tuple[Pool, Pool]]()  # the first pool's demand that the second could serve
     for count, group in enumerate(groups, 1):
         if not count % KINDS_PER_YIELD:
             yield
         kind = group.kind
-        taker = pools.taker(kind)
-        if taker is None:
+        offer = pools.choose_offer(kind)
+        if offer is None:
             continue
-        pool = taker.pool
-        need = found.get(pool)
-        if need is None:
-            need = found[pool] = SlotDemand(pool, lead_ms(pool.key))
-        if group.due_ms > now_ms + need.lead_ms:
+        pool = offer.pool
+        demand = pool_demands.get(pool)
+        if demand is None:
+            demand = pool_demands[pool] = SlotDemand(pool, lead_ms(pool.key))
+        if group.due_ms > now_ms + demand.lead_ms:
             continue
-        run_s = times.usual_s(kind.queue, kind.name)
-        asked = min(group.jobs * run_s / target_s, group.jobs)
-        let, gate = limits.reserve(group, asked, run_s)
-        need.slots += let * taker.slots_for(kind.wants)
+        run_s = times.estimate_s(kind.queue, kind.name)
+        requested = min(group.jobs * run_s / target_s, group.jobs)
+        granted, gate = limits.reserve(group, requested, run_s)
+        demand.slots += granted * offer.slots_for(kind.wants)
         if kind.wants is None:
-            for other in pools.other_pools(kind, taker):
-                shared[pool, other] += let  # type: ignore[assignment]
-        need.work_s += group.jobs * run_s
+            for other in pools.other_pools(kind, offer):
+                shared[pool, other] += granted  # type: ignore[assignment]
+        demand.work_s += group.jobs * run_s
         if group.due_ms:
-            need.due += group.jobs
+            demand.due += group.jobs
         else:
-            need.waiting += group.jobs
+            demand.waiting += group.jobs
         if gate:
-            need.held[gate] += round(group.jobs * (1 - let / asked))
-    _shift_demand(found, shared)
-    return {pool.key: need for pool, need in found.items()}
+            demand.blocked[gate] += round(group.jobs * (1 - granted / requested))
+    _shift_demand(pool_demands, shared)
+    return {pool.key: demand for pool, demand in pool_demands.items()}
 
 
-def expect(
+def add_expected_slots(
     state: State,
     pools: WorkerPools,
-    found: Mapping[PoolKey, SlotDemand],
+    pool_demands: Mapping[PoolKey, SlotDemand],
     expected: Mapping[tuple[str, str], Mapping[int, float]],
     times: RunTimes,
     now_ms: int,
@@ -122,62 +122,64 @@ def expect(
     """Sets each pool's `expected_slots`: enough to keep up with the busiest 10-minute step from now
     until a new worker would be ready. `expected` has the jobs by lane and step."""
     slots = Counter[tuple[SlotDemand, int]]()
-    limits: dict[int, Limits] = {}
+    limits: dict[int, LimitCapacity] = {}
     for count, (lane, steps) in enumerate(expected.items(), 1):
         if not count % KINDS_PER_YIELD:
             yield
         kind = Kind(*lane)
-        taker = pools.known_taker(kind)
-        need = None if taker is None else found.get(taker.pool.key)
-        if need is None:
+        offer = pools.known_offer(kind)
+        demand = None if offer is None else pool_demands.get(offer.pool.key)
+        if demand is None:
             continue
-        run_s = times.usual_s(*lane)
-        for step in range(now_ms // DUE_STEP_MS, (now_ms + need.lead_ms) // DUE_STEP_MS + 1):
+        run_s = times.estimate_s(*lane)
+        for step in range(now_ms // DUE_STEP_MS, (now_ms + demand.lead_ms) // DUE_STEP_MS + 1):
             if jobs := steps.get(step):
                 if step not in limits:
-                    limits[step] = Limits(state, {})
-                asked = jobs * min(run_s * 1000 / DUE_STEP_MS, 1)
-                let, _ = limits[step].reserve(DemandGroup(kind, jobs), asked, run_s)
-                slots[need, step] += let  # type: ignore[assignment]
-    for (need, _), much in slots.items():
-        need.expected_slots = max(need.expected_slots, much)
+                    limits[step] = LimitCapacity(state, {})
+                requested = jobs * min(run_s * 1000 / DUE_STEP_MS, 1)
+                granted, _ = limits[step].reserve(DemandGroup(kind, jobs), requested, run_s)
+                slots[demand, step] += granted  # type: ignore[assignment]
+    for (demand, _), step_slots in slots.items():
+        demand.expected_slots = max(demand.expected_slots, step_slots)
 
 
-def _shift_demand(found: dict[Pool, SlotDemand], shared: Mapping[tuple[Pool, Pool], float]) -> None:
+def _shift_demand(
+    pool_demands: dict[Pool, SlotDemand], shared: Mapping[tuple[Pool, Pool], float]
+) -> None:
     """Moves demand to other pools whose busy slots will soon be free, to avoid scaling up
     needlessly."""
     for (pool, other), slots in shared.items():
-        need, helper = found[pool], found[other]
-        free = helper.pool.busy - helper.occupied - helper.slots
-        moved = min(slots, need.slots, free)
+        demand, other_demand = pool_demands[pool], pool_demands[other]
+        free = other_demand.pool.busy - other_demand.occupied - other_demand.slots
+        moved = min(slots, demand.slots, free)
         if moved > 0:
-            need.slots -= moved
-            helper.slots += moved
+            demand.slots -= moved
+            other_demand.slots += moved
 
 
-def _keep(
+def _estimate_occupancy(
     state: State,
     pools: WorkerPools,
-    found: dict[Pool, SlotDemand],
+    pool_demands: dict[Pool, SlotDemand],
     times: RunTimes,
     target_s: float,
 ) -> Steps[dict[str, float]]:
     """Estimates how many of each pool's slots the running jobs keep during the target wait, and
     stores that in `occupied`. Returns `occupied_fraction` by task."""
-    held: dict[str, float] = {}
-    running, kept = Counter[Pool](), dict[Pool, float]()
+    occupancy: dict[str, float] = {}
+    running, occupied = Counter[Pool](), dict[Pool, float]()
     for count, row in enumerate(list(state.tables.task_names.values()), 1):
         if not count % KINDS_PER_YIELD:
             yield
         if not row.running:
             continue
-        part = held[row.name] = occupied_fraction(times.of_task(row.name), target_s)
+        fraction = occupancy[row.name] = occupied_fraction(times.of_task(row.name), target_s)
         for pool in {*pools.of_task(row.name)}:
             running[pool] += row.running
-            kept[pool] = kept.get(pool, 0.0) + row.running * part
+            occupied[pool] = occupied.get(pool, 0.0) + row.running * fraction
     for pool, jobs in running.items():
-        found[pool].occupied = pool.busy * kept[pool] / jobs
-    return held
+        pool_demands[pool].occupied = pool.busy * occupied[pool] / jobs
+    return occupancy
 
 
 # -- waiting job counts ----------------------------------------------------------------------------
@@ -185,7 +187,7 @@ def _keep(
 
 LANES_PER_YIELD = 100  # lanes processed between yields to the event loop
 LANES_MAX = 100_000  # further lanes belong to customers that their own limits block
-SAMPLE = 50  # entries sampled per lane to estimate its keys
+SAMPLE_SIZE = 50  # entries sampled per lane to estimate its keys
 
 
 class DemandGroup(NamedTuple):
@@ -200,7 +202,7 @@ class DemandGroup(NamedTuple):
 
 def count_waiting(ready: ReadyQueues, state: State) -> Steps[list[DemandGroup]]:
     """Returns the jobs that are due and unassigned, in groups."""
-    found, tables = list[DemandGroup](), state.tables
+    groups, tables = list[DemandGroup](), state.tables
     for count, lane in enumerate(list(islice(ready.lanes(), LANES_MAX)), 1):
         if not count % LANES_PER_YIELD:
             yield
@@ -210,29 +212,29 @@ def count_waiting(ready: ReadyQueues, state: State) -> Steps[list[DemandGroup]]:
         if not jobs:
             continue
         if isinstance(lane, KeyQueue):
-            found.append(DemandGroup(Kind.of(lane.key, lane.row), jobs))
+            groups.append(DemandGroup(Kind.of(lane.key, lane.row), jobs))
         elif tables.job_keys.jobs:
-            found += yield from _by_keys(lane, jobs, tables.job_keys.jobs)
+            groups += yield from _group_by_keys(lane, jobs, tables.job_keys.jobs)
         else:
-            found.append(DemandGroup(Kind(*lane.key), jobs))
-    return found
+            groups.append(DemandGroup(Kind(*lane.key), jobs))
+    return groups
 
 
-def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[DemandGroup]]:
-    seen, weights = Counter[KeyRow | None](), Counter[KeyRow | None]()
-    for entry in [*islice(chain.from_iterable(entries for _, entries in lane.levels), SAMPLE)]:
-        ids = range(entry.id, entry.end, max((entry.end - entry.id) // SAMPLE, 1))
+def _group_by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[DemandGroup]]:
+    samples, weights = Counter[KeyRow | None](), Counter[KeyRow | None]()
+    for entry in [*islice(chain.from_iterable(entries for _, entries in lane.levels), SAMPLE_SIZE)]:
+        ids = range(entry.id, entry.end, max((entry.end - entry.id) // SAMPLE_SIZE, 1))
         for job_id in ids:
             row = keyed.get(job_id)
-            seen[row] += 1
+            samples[row] += 1
             weights[row] += entry.live / len(ids)  # type: ignore[assignment]
         if len(ids) > 1:
             yield
     groups, scale = list[DemandGroup](), jobs / (sum(weights.values()) or 1)
-    for row, much in weights.items():
-        share = much * scale
+    for row, weight in weights.items():
+        share = weight * scale
         groups.append(
-            DemandGroup(Kind.of(lane.key, row), share, 0, share if seen[row] == 1 else 1.0)
+            DemandGroup(Kind.of(lane.key, row), share, 0, share if samples[row] == 1 else 1.0)
         )
         if not len(groups) % LANES_PER_YIELD:
             yield
@@ -240,15 +242,15 @@ def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[D
     return groups
 
 
-class Limits:
+class LimitCapacity:
     """Tracks the capacity that limits leave for waiting jobs, as each group uses some of it.
 
-    `held` is, by task, the share of the target wait for which running jobs keep their slots.
+    `blocked` is, by task, the share of the target wait for which running jobs keep their slots.
     """
 
-    def __init__(self, state: State, held: Mapping[str, float]) -> None:
+    def __init__(self, state: State, occupancy: Mapping[str, float]) -> None:
         self._tables = state.tables
-        self._held = held
+        self._occupancy = occupancy
         self._slots: dict[Subject, float] = {}
         self._starts: dict[Subject, float] = {}  # per second
 
@@ -259,22 +261,22 @@ class Limits:
         queue_paused, task_paused = tables.controls.pauses(kind.queue, kind.name)
         if not may_start(Facts(queue_paused, task_paused)):
             return 0.0, "queue_paused" if queue_paused else "task_paused"
-        asked = demands(tables, (kind.queue, kind.name))
+        limit_demands = demands(tables, (kind.queue, kind.name))
         if kind.asks:
-            asked += key_demands(tables, kind.asks)
-        least, gate = slots, ""
-        for demand in asked:
-            room = self._headroom(demand, kind.name, run_s) * group.values
-            if room < least:
-                least = room
+            limit_demands += key_demands(tables, kind.asks)
+        granted, gate = slots, ""
+        for demand in limit_demands:
+            headroom = self._headroom(demand, kind.name, run_s) * group.values
+            if headroom < granted:
+                granted = headroom
                 is_breaker = demand.subject.kind == "breaker"
                 gate = "breaker_open" if is_breaker else f"{demand.subject.kind}_limit"
-        for limit, subject, _, cost in asked:
+        for limit, subject, _, cost in limit_demands:
             if limit.concurrency:
-                self._slots[subject] -= least / group.values
+                self._slots[subject] -= granted / group.values
             if limit.rate.count:
-                self._starts[subject] -= least / group.values / run_s * cost
-        return least, gate
+                self._starts[subject] -= granted / group.values / run_s * cost
+        return granted, gate
 
     def _headroom(self, demand: Demand, name: str, run_s: float) -> float:
         limit, subject, running, cost = demand
@@ -282,7 +284,7 @@ class Limits:
             return 0.0
         room = float("inf")
         if limit.concurrency:
-            free = limit.concurrency - running * self._held.get(name, 0.0)
+            free = limit.concurrency - running * self._occupancy.get(name, 0.0)
             room = self._slots.setdefault(subject, free)
         if limit.rate.count:
             starts = limit.rate.count * 1000 / max(limit.rate.period_ms, 1)

@@ -8,12 +8,12 @@ from itertools import chain
 from typing import NamedTuple
 
 from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.queue_and_task_controls import MESSAGES
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.soon_due_estimate import Kind
 from cluster.machine.workers.job_requirements import (
-    RESOURCE,
+    RESOURCE_PREFIX,
     Wants,
     meets_requirements,
     offered_amount,
@@ -23,7 +23,7 @@ from quorate.wire.workers import BUILT_IN_TASKS
 
 WORKERS_PER_YIELD = 50  # workers processed between yields to the event loop
 ANY = "*"
-SLOTS = 16  # assumed for a pool that never had a worker; the worker's default
+DEFAULT_SLOTS = 16  # assumed for a pool that never had a worker; the worker's default
 
 
 class Pool:
@@ -36,10 +36,14 @@ class Pool:
         self.newest_ms = 0  # when the newest worker registered
         self.past_slots = past_slots
 
-    def slots_each(self, assumed: int = 0) -> float:
+    def slots_per_worker(self, assumed: int = 0) -> float:
         """Returns the slots per worker. A pool that never had a worker uses `assumed`, or the
         default if that is 0."""
-        return self.slots / self.workers if self.workers else self.past_slots or assumed or SLOTS
+        return (
+            self.slots / self.workers
+            if self.workers
+            else self.past_slots or assumed or DEFAULT_SLOTS
+        )
 
 
 class Offer(NamedTuple):
@@ -59,12 +63,13 @@ class Offer(NamedTuple):
     def slots_for(self, wants: Wants | None) -> float:
         """Returns how many slots one such job effectively occupies, since its resource needs can
         leave other slots unusable."""
-        each = self.pool.slots_each()
+        worker_slots = self.pool.slots_per_worker()
         amounts = wants.resources if wants is not None else ()
-        fits = min(
-            (offered_amount(self.labels, name) // much for name, much in amounts if much), default=0
+        jobs_per_worker = min(
+            (offered_amount(self.labels, name) // amount for name, amount in amounts if amount),
+            default=0,
         )
-        return max(each / fits, 1.0) if fits else 1.0
+        return max(worker_slots / jobs_per_worker, 1.0) if jobs_per_worker else 1.0
 
 
 class WorkerPools:
@@ -74,36 +79,38 @@ class WorkerPools:
         self.pools: dict[PoolKey, Pool] = {}
         self.running_s: dict[str, float] = {}
         self._offers: dict[str, list[Offer]] = {}  # by task
-        self._past: dict[str, list[Offer]] = {}  # offers of departed or draining workers
-        self._past_queues: dict[str, list[Offer]] = {}
+        self._past_offers: dict[str, list[Offer]] = {}  # offers of departed or draining workers
+        self._past_offers_by_queue: dict[str, list[Offer]] = {}
         self._queues: set[str] = set()  # queues that a worker serves now
-        self._seen: set[tuple[object, ...]] = set()
+        self._seen_offers: set[tuple[object, ...]] = set()
 
-    def taker(self, kind: Kind) -> Offer | None:
+    def choose_offer(self, kind: Kind) -> Offer | None:
         """Chooses the pool to scale up for jobs of this kind, and returns the matching `Offer` of
         its workers. Current workers are preferred to departed ones. Returns None if more workers
         would not help."""
-        if (kind.queue, kind.name) == MESSAGES:
+        if (kind.queue, kind.name) == NOTIFICATION_LANE:
             return None
-        if (offer := self.known_taker(kind)) is not None:
+        if (offer := self.known_offer(kind)) is not None:
             return offer
         if kind.queue in self._queues or ANY in self._queues:
             return None
-        return self._newcomer(kind)
+        return self._fallback_offer(kind)
 
-    def known_taker(self, kind: Kind) -> Offer | None:
+    def known_offer(self, kind: Kind) -> Offer | None:
         """Returns the best `Offer` for jobs of this kind among the current and departed workers
         that have offered the task, or None."""
-        for offers in (self._offers, self._past):
+        for offers in (self._offers, self._past_offers):
             for offer in offers.get(kind.name, ()):
                 if offer.accepts(kind.queue, kind.wants):
                     return offer
         return None
 
-    def _newcomer(self, kind: Kind) -> Offer | None:
+    def _fallback_offer(self, kind: Kind) -> Offer | None:
         """Picks a pool for a task that no worker has offered, in a queue that no worker serves: the
         pool that served the queue before, or else a new pool."""
-        for offer in chain(self._past_queues.get(kind.queue, ()), self._past_queues.get(ANY, ())):
+        for offer in chain(
+            self._past_offers_by_queue.get(kind.queue, ()), self._past_offers_by_queue.get(ANY, ())
+        ):
             if offer.accepts(kind.queue, kind.wants):
                 return offer
         if kind.wants is not None:
@@ -112,42 +119,47 @@ class WorkerPools:
         pool = self.pools.setdefault(key, Pool(key))
         return Offer((), pool, frozenset(key[1]), {})
 
-    def other_pools(self, kind: Kind, taker: Offer) -> Iterator[Pool]:
+    def other_pools(self, kind: Kind, chosen: Offer) -> Iterator[Pool]:
         """Yields the other current pools that also accept such jobs."""
         for offer in self._offers.get(kind.name, ()):
-            if offer.pool is not taker.pool and offer.accepts(kind.queue, kind.wants):
+            if offer.pool is not chosen.pool and offer.accepts(kind.queue, kind.wants):
                 yield offer.pool
 
     def of_task(self, name: str) -> Iterator[Pool]:
         return (offer.pool for offer in self._offers.get(name, ()))
 
-    def _add(self, key: PoolKey, spec: WorkerSpec, asked: Set[str], *, is_past: bool) -> Pool:
+    def _add(
+        self, key: PoolKey, spec: WorkerSpec, relevant_labels: Set[str], *, is_past: bool
+    ) -> Pool:
         pool = self.pools.get(key)
         if pool is None:
             pool = self.pools[key] = Pool(key, spec.slots)
-        labels = {name: spec.labels[name] for name in asked if name in spec.labels}
-        offer = key, spec.queues, spec.tasks, tuple(sorted(labels.items())), is_past
-        if offer not in self._seen:
-            self._seen.add(offer)
-            resources = sum(name.startswith(RESOURCE) for name in spec.labels)
+        labels = {name: spec.labels[name] for name in relevant_labels if name in spec.labels}
+        offer_key = key, spec.queues, spec.tasks, tuple(sorted(labels.items())), is_past
+        if offer_key not in self._seen_offers:
+            self._seen_offers.add(offer_key)
+            resources = sum(name.startswith(RESOURCE_PREFIX) for name in spec.labels)
             rank = resources, ANY in spec.queues, len(spec.queues), len(spec.tasks), key
-            found = Offer(rank, pool, frozenset(spec.queues), labels)
+            new_offer = Offer(rank, pool, frozenset(spec.queues), labels)
             for name in spec.tasks:
-                (self._past if is_past else self._offers).setdefault(name, []).append(found)
+                (self._past_offers if is_past else self._offers).setdefault(name, []).append(
+                    new_offer
+                )
             for queue in spec.queues if is_past else ():
-                self._past_queues.setdefault(queue, []).append(found)
+                self._past_offers_by_queue.setdefault(queue, []).append(new_offer)
         return pool
 
 
 def _is_scalable(spec: WorkerSpec) -> bool:
     """Returns whether autoscaling counts this worker. The worker that sends notifications runs
     inside the leader, and belongs to no pool."""
-    return spec.tasks != (MESSAGES[1],)
+    return spec.tasks != (NOTIFICATION_LANE[1],)
 
 
-def build_pools(state: State, asked: Set[str], now_ms: int) -> Steps[WorkerPools]:
-    """Builds the pools from the state. `asked` are the labels that some job requires or avoids."""
-    found, same, jobs = WorkerPools(), SameCode(), state.tables.jobs
+def build_pools(state: State, relevant_labels: Set[str], now_ms: int) -> Steps[WorkerPools]:
+    """Builds the pools from the state. `relevant_labels` are the labels that some job requires or
+    avoids."""
+    pools, unlabelled, jobs = WorkerPools(), UnlabelledPools(), state.tables.jobs
     rows = [row for row in state.tables.workers.values() if _is_scalable(row.spec)]
     labelled = LabelledPools(state)
     for count, row in enumerate(rows, 1):
@@ -155,39 +167,39 @@ def build_pools(state: State, asked: Set[str], now_ms: int) -> Steps[WorkerPools
             yield
         labelled.add(pool_of(row.spec))
     departed = [each for each in state.tables[PastPools].rows() if _is_scalable(each.spec)]
-    past = [each.spec for each in labelled.add_departed(departed)]
+    departed_specs = [each.spec for each in labelled.add_departed(departed)]
 
     def key_of(spec: WorkerSpec) -> PoolKey:
-        return labelled.pool(same.pool(pool_of(spec)))
+        return labelled.pool(unlabelled.pool(pool_of(spec)))
 
-    for count, spec in enumerate(chain((row.spec for row in rows), past), 1):
+    for count, spec in enumerate(chain((row.spec for row in rows), departed_specs), 1):
         if not count % WORKERS_PER_YIELD:
             yield
-        same.add(pool_of(spec))
+        unlabelled.add(pool_of(spec))
     for count, row in enumerate(rows, 1):
         if not count % WORKERS_PER_YIELD:
             yield
-        pool = found._add(key_of(row.spec), row.spec, asked, is_past=row.draining)
+        pool = pools._add(key_of(row.spec), row.spec, relevant_labels, is_past=row.draining)
         if row.draining:  # it accepts no new jobs
             continue
         pool.workers += 1
         pool.slots += row.spec.slots
         pool.busy += len(row.running)
         pool.newest_ms = max(pool.newest_ms, row.registered_ms)
-        found._queues.update(row.spec.queues)
+        pools._queues.update(row.spec.queues)
         oldest = jobs.row(next(iter(row.running))) if row.running else None
         if oldest is not None:
             name, ran_s = oldest.spec_row.spec.name, (now_ms - oldest.started_ms) / 1000
-            found.running_s[name] = max(found.running_s.get(name, 0.0), ran_s)
-    for spec in past:
+            pools.running_s[name] = max(pools.running_s.get(name, 0.0), ran_s)
+    for spec in departed_specs:
         yield
-        found._add(key_of(spec), spec, asked, is_past=True)
-    tables = found._offers, found._past, found._past_queues
+        pools._add(key_of(spec), spec, relevant_labels, is_past=True)
+    tables = pools._offers, pools._past_offers, pools._past_offers_by_queue
     for count, offers in enumerate([*chain.from_iterable(each.values() for each in tables)]):
         if not count % WORKERS_PER_YIELD:
             yield
         offers.sort(key=lambda offer: offer.rank)
-    return found
+    return pools
 
 
 # -- pools across releases -------------------------------------------------------------------------
@@ -199,12 +211,12 @@ def build_pools(state: State, asked: Set[str], now_ms: int) -> Steps[WorkerPools
 # entries when they are read, so the stored data is the same at every feature level.
 
 # Workers that left within this time of a pool's last worker were stopped together with it.
-TOGETHER_MS = 60_000
+STOPPED_TOGETHER_MS = 60_000
 
 Owner = tuple[str, frozenset[str]]  # the label, and the tenants whose queues are served
 
 
-class SameCode:
+class UnlabelledPools:
     """Joins unlabelled pools that serve the same queues and share a task, other than the built-in
     tasks that every worker offers.
 
@@ -214,7 +226,7 @@ class SameCode:
     def __init__(self) -> None:
         self._keys: list[PoolKey] = []
         self._numbers: dict[PoolKey, int] = {}
-        self._into: list[int] = []
+        self._parents: list[int] = []
         self._of_task = defaultdict[tuple[str, ...], dict[str, int]](dict)  # by queues
 
     def add(self, key: PoolKey) -> None:
@@ -222,22 +234,22 @@ class SameCode:
             return
         number = self._numbers[key] = len(self._keys)
         self._keys.append(key)
-        self._into.append(number)
+        self._parents.append(number)
         label, queues, tasks = key
         if label:
             return
-        first_with = self._of_task[queues]
+        first_by_task = self._of_task[queues]
         for task in [name for name in tasks if name not in BUILT_IN_TASKS] or [""]:
-            one, other = map(self._representative, (number, first_with.setdefault(task, number)))
-            self._into[max(one, other)] = min(one, other)
+            one, other = map(self._representative, (number, first_by_task.setdefault(task, number)))
+            self._parents[max(one, other)] = min(one, other)
 
     def pool(self, key: PoolKey) -> PoolKey:
         """Returns the representative key of the joined pool."""
         return self._keys[self._representative(self._numbers[key])]
 
     def _representative(self, number: int) -> int:
-        while (into := self._into[number]) != number:
-            number = into
+        while (parent := self._parents[number]) != number:
+            number = parent
         return number
 
 
@@ -269,7 +281,7 @@ class LabelledPools:
             row
             for owner, row in owned
             if not owner[0]
-            or (owner not in self._queues and row.left_ms >= last_ms[owner] - TOGETHER_MS)
+            or (owner not in self._queues and row.left_ms >= last_ms[owner] - STOPPED_TOGETHER_MS)
             or (owner in self._queues and self._queues[owner].keys() >= {*row.spec.queues})
         ]
         for row in current:

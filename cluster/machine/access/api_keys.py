@@ -16,7 +16,7 @@ from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, full_text
+from cluster.machine.base.tenant_table_shares import Usage, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
 
@@ -26,8 +26,10 @@ if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import Shift
 
 KEYS_MAX, KEYS_SHARE = 10_000, 100
-KEPT_EXPIRED_MS = 30 * 86_400_000  # so that an error can say that the key has expired
-KEPT_SESSION_MS = 3_600_000  # shorter, because there may be thousands of sessions a day
+EXPIRED_KEY_RETENTION_MS = 30 * 86_400_000  # so that an error can say that the key has expired
+EXPIRED_SESSION_RETENTION_MS = (
+    3_600_000  # shorter, because there may be thousands of sessions a day
+)
 SESSIONS_MAX = 20  # per person or program; a further session ends the oldest
 
 KeyId = Annotated[str, Meta(min_length=1, max_length=40)]
@@ -101,7 +103,7 @@ class EndGrace(Struct, array_like=True, frozen=True, gc=False, tag=69):
 
 
 class Keys(Rows[str, Key]):
-    """The table of API keys. `mark` is replaced on every change, to invalidate caches."""
+    """The table of API keys. `cache_token` is replaced on every change, to invalidate caches."""
 
     section = "keys"
     row = Key
@@ -110,7 +112,7 @@ class Keys(Rows[str, Key]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.mark = object()
+        self.cache_token = object()
         self.usage = Usage()
         self.tenants: dict[str, int] = {}  # the number of keys of each tenant that has any
 
@@ -121,11 +123,11 @@ class Keys(Rows[str, Key]):
         if row.id not in self._rows:
             self._count(row.tenant, 1)
         self._rows[row.id] = row
-        self.mark = object()
+        self.cache_token = object()
 
     def drop(self, key_id: str) -> None:
         self._count(self._rows.pop(key_id).tenant, -1)
-        self.mark = object()
+        self.cache_token = object()
 
     def _count(self, tenant: str, change: int) -> None:
         self.usage.add(tenant, change)
@@ -137,21 +139,23 @@ class Keys(Rows[str, Key]):
     def forget_expired(self, now_ms: int) -> None:
         """Drop the keys whose retention period after expiry has passed."""
         for row in list(self._rows.values()):
-            kept_ms = KEPT_SESSION_MS if row.is_session else KEPT_EXPIRED_MS
-            if row.expires_ms and row.expires_ms + kept_ms <= now_ms:
+            retention_ms = (
+                EXPIRED_SESSION_RETENTION_MS if row.is_session else EXPIRED_KEY_RETENTION_MS
+            )
+            if row.expires_ms and row.expires_ms + retention_ms <= now_ms:
                 self.drop(row.id)
 
-    def make_room(self, new: Key, level: int) -> None:
+    def evict_sessions(self, new: Key, level: int) -> None:
         """Delete the oldest single sign-on session keys of the new key's owner, so that the owner
         has no more than SESSIONS_MAX sessions."""
-        own = [
+        sessions = [
             row
             for row in self._rows.values()
             if row.is_session and (row.name, row.tenant) == (new.name, new.tenant)
         ]
-        excess = len(own) - SESSIONS_MAX + 1
+        excess = len(sessions) - SESSIONS_MAX + 1
         # Below level 12, a negative excess counts from the end, which keeps only ten sessions.
-        for row in own[: max(excess, 0) if level >= LEVEL_12 else excess]:
+        for row in sessions[: max(excess, 0) if level >= LEVEL_12 else excess]:
             self.drop(row.id)
 
     def is_last_admin(self, key_id: str) -> bool:
@@ -187,7 +191,7 @@ class Openings:
     def set_back(self, shift: Shift) -> None:
         row = self.opening
         if row is not None:
-            grace_until_ms = shift.due(row.grace_until_ms, row.since_ms)
+            grace_until_ms = shift.correct_due(row.grace_until_ms, row.since_ms)
             self.opening = replace(
                 row, since_ms=shift.correct_past(row.since_ms), grace_until_ms=grace_until_ms
             )
@@ -217,7 +221,7 @@ def add_key(state: State, command: AddKey, effects: Effects) -> Result:
         return Rejected.CONFLICT
     keys.forget_expired(state.now_ms)
     if command.key.is_session:
-        keys.make_room(command.key, state.level)
+        keys.evict_sessions(command.key, state.level)
     tenant = command.key.tenant
     if tenant and tenant not in keys.tenants and state.level >= LEVEL_12:
         if len(keys.tenants) >= tenants_max(state):
@@ -280,7 +284,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     }
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     keys = state.tables.keys
     for key_id in [row.id for row in keys.rows() if row.tenant == tenant]:
         keys.drop(key_id)
@@ -298,10 +302,13 @@ RESOURCE_TYPE = ResourceType(
         RevokeKey: "revoke",
     },
     audit_view=_audit_view,
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={
         Rejected.UNKNOWN_KEY: ("unknown_key", "no key has this id"),
-        Rejected.FULL: ("conflict", full_text("keys", KEYS_MAX, KEYS_SHARE, "Revoke one first.")),
+        Rejected.FULL: (
+            "conflict",
+            table_full_message("keys", KEYS_MAX, KEYS_SHARE, "Revoke one first."),
+        ),
         Rejected.TOO_MANY: ("conflict", TOO_MANY_TENANTS),
         Rejected.LAST_ADMIN: (
             "conflict",

@@ -80,8 +80,8 @@ def set_payload_key(state: State, command: SetPayloadKey, effects: Effects) -> R
         return Rejected.CONFLICT
     if row is None and len(table) >= tenants_max(state):
         # The empty rows of deleted tenants do not count against the limit.
-        living = sum([bool(each.box) for each in table.rows()])
-        if state.level < LEVEL_12 or living >= tenants_max(state):
+        live_keys = sum([bool(each.box) for each in table.rows()])
+        if state.level < LEVEL_12 or live_keys >= tenants_max(state):
             return Rejected.FULL
     made_ms = state.now_ms if row is None else row.made_ms
     table.put(PayloadKey(command.tenant, command.box, command.is_used, made_ms))
@@ -90,11 +90,15 @@ def set_payload_key(state: State, command: SetPayloadKey, effects: Effects) -> R
 
 def _audit_view(state: State, command: SetPayloadKey) -> tuple[str, Any]:
     row = state.tables[PayloadKeys].find(command.tenant)
-    shown = row and {"used": row.is_used, "made_ms": row.made_ms, "box_crc32": zlib.crc32(row.box)}
-    return f"payload key of {command.tenant}", shown
+    details = row and {
+        "used": row.is_used,
+        "made_ms": row.made_ms,
+        "box_crc32": zlib.crc32(row.box),
+    }
+    return f"payload key of {command.tenant}", details
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     state.tables[PayloadKeys].forget(tenant)
     yield
 
@@ -106,6 +110,6 @@ RESOURCE_TYPE = ResourceType(
     audited={SetPayloadKey: "encrypt"},
     audit_view=_audit_view,
     tenants=("payload key of",),
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},
 )

@@ -14,7 +14,7 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.named_resources import NamedRows, forget_named
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import full_text
+from cluster.machine.base.tenant_table_shares import table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
 from quorate.wire.parsing.stored_secret_references import BOUND_TASKS_MAX
@@ -140,7 +140,7 @@ def _audit_view(state: State, command: SetSecret | BindSecret) -> tuple[str, Any
     return f"secret {command.name}", row and {"changed_ms": row.changed_ms, **bound}
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     yield from forget_named(Secrets)(state, tenant, effects)
     yield from forget_named(SecretBindings)(state, tenant, effects)
 
@@ -153,9 +153,12 @@ RESOURCE_TYPE = ResourceType(
     audited={SetSecret: "store", BindSecret: "store"},
     audit_view=_audit_view,
     of_tenants=("secret",),
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={
         Rejected.UNKNOWN_SECRET: ("unknown_secret", "no secret has this name"),
-        Rejected.FULL: ("conflict", full_text("secrets", Secrets.rows_max, Secrets.rows_share)),
+        Rejected.FULL: (
+            "conflict",
+            table_full_message("secrets", Secrets.rows_max, Secrets.rows_share),
+        ),
     },
 )

@@ -15,7 +15,7 @@ from cluster.machine.limits.table import Subject
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 
-FORGOTTEN_AT_ONCE = 500
+DELETIONS_PER_YIELD = 500
 
 
 @reduces(DropTenant)
@@ -25,7 +25,7 @@ def drop_tenant(state: State, command: DropTenant, effects: Effects) -> Steps[Re
         for count, _ in enumerate(
             resource_type.forget(state, tenant, effects) if resource_type.forget else ()
         ):
-            if count % FORGOTTEN_AT_ONCE == 0:
+            if count % DELETIONS_PER_YIELD == 0:
                 yield
     effects.limits_changed.append(state.tables.limits.find(Subject("tenant", tenant)))
     return DONE

@@ -101,11 +101,11 @@ def _audit_view(state: State, command: SetQuotas | DropTenant) -> tuple[str, Any
     keys = [row.id for row in tables.keys.rows() if row.tenant == command.tenant]
     payload_key = tables.payload_keys.find(command.tenant)
     is_encrypted = payload_key is not None and bool(payload_key.box)
-    shown = {"keys": keys, "encrypted": is_encrypted} if keys or is_encrypted else None
-    return f"tenant {command.tenant}", shown
+    details = {"keys": keys, "encrypted": is_encrypted} if keys or is_encrypted else None
+    return f"tenant {command.tenant}", details
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     state.tables.tenants.drop(tenant)
     yield
 
@@ -118,6 +118,6 @@ RESOURCE_TYPE = ResourceType(
     reducers=("access.tenant_deletion",),
     audit_view=_audit_view,
     tenants=("tenant",),
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},
 )

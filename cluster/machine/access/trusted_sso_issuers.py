@@ -85,13 +85,13 @@ class SignOns(Rows[str, SignOn]):
 @reduces(SetSignOn)
 def set_sign_on(state: State, command: SetSignOn, effects: Effects) -> Result:
     table, row = state.tables[SignOns], command.sign_on
-    is_there = table.find(row.name) is not None
+    exists = table.find(row.name) is not None
     if not row.issuer:
-        if not is_there:
+        if not exists:
             return Rejected.UNKNOWN_SIGN_ON
         table.drop(row.name)
         return DONE
-    if not is_there and len(table) >= SIGN_ONS_MAX:
+    if not exists and len(table) >= SIGN_ONS_MAX:
         return Rejected.FULL
     table.put(row)
     return DONE
@@ -102,7 +102,7 @@ def _audit_view(state: State, command: SetSignOn) -> tuple[str, Any]:
     return f"sign-on {command.sign_on.name}", row and all_but_name(row)
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Remove all grants for a deleted tenant, so that no sign-on issues keys for it."""
     table = state.tables[SignOns]
     for row in [*table.rows()]:
@@ -117,6 +117,6 @@ RESOURCE_TYPE = ResourceType(
     tables=(SignOns,),
     audited={SetSignOn: "change"},
     audit_view=_audit_view,
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={Rejected.UNKNOWN_SIGN_ON: ("unknown_sign_on", "no sign-on has this name")},
 )

@@ -23,26 +23,26 @@ def tenants(state: State) -> set[str]:
     """Return the names of all tenants that have API keys, quotas or a payload key."""
     tables = state.tables
     names = {row.tenant for row in tables.keys.rows() if row.tenant}
-    if (own := cells.identity(state)) is not None:  # Every cell has the keys of all tenants.
-        names = {name for name in names if cells.cell_of(state, name) == own.name}
+    if (own_cell := cells.identity(state)) is not None:  # Every cell has the keys of all tenants.
+        names = {name for name in names if cells.cell_of(state, name) == own_cell.name}
     names.update(row.name for row in tables.tenants.rows())
     names.update(row.tenant for row in tables.payload_keys.rows() if row.box)
     return names
 
 
-def in_queues(state: State) -> Search[dict[str, tuple[int, int]]]:
+def job_counts_by_tenant(state: State) -> Search[dict[str, tuple[int, int]]]:
     """Count the pending and running jobs of every tenant. This takes a single pass over the queues,
     because a tenant may have thousands of them."""
-    found: dict[str, tuple[int, int]] = {}
+    counts: dict[str, tuple[int, int]] = {}
     for count, queue in enumerate(list(state.tables.queues.values()), 1):
         if count % ITEMS_PER_YIELD == 0:
             yield
         tenant, dot, _ = queue.name.partition(".")
         if dot:
-            pending, running = found.get(tenant, (0, 0))
+            pending, running = counts.get(tenant, (0, 0))
             pending += queue.scheduled + queue.ready + queue.retrying
-            found[tenant] = pending, running + queue.running
-    return found
+            counts[tenant] = pending, running + queue.running
+    return counts
 
 
 def running(state: State, tenant: str) -> int:

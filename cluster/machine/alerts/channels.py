@@ -12,7 +12,7 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
 from cluster.machine.base.named_resources import Name, NamedRows, forget_named
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
-from cluster.machine.base.tenant_table_shares import full_text
+from cluster.machine.base.tenant_table_shares import table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
 
@@ -119,6 +119,9 @@ RESOURCE_TYPE = ResourceType(
             "in_use",
             "an alert uses this channel; remove the channel from the alert first",
         ),
-        Rejected.FULL: ("conflict", full_text("channels", Channels.rows_max, Channels.rows_share)),
+        Rejected.FULL: (
+            "conflict",
+            table_full_message("channels", Channels.rows_max, Channels.rows_share),
+        ),
     },
 )

@@ -24,10 +24,10 @@ from cluster.machine.jobs.create_cancel_expire import create_group
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.state import State
 
-ABSENT, YOUNG, FIRING = "absent", "young", "firing"
-LEGAL: dict[str, tuple[Move, ...]] = {
+ABSENT, PENDING, FIRING = "absent", "young", "firing"
+LEGAL_TRANSITIONS: dict[str, tuple[Move, ...]] = {
     ABSENT: ("pending", "firing"),
-    YOUNG: ("firing", "over"),
+    PENDING: ("firing", "over"),
     FIRING: ("reminder", "over"),
 }
 
@@ -36,10 +36,10 @@ LEGAL: dict[str, tuple[Move, ...]] = {
 def move_incident(state: State, command: MoveIncident, effects: Effects) -> Result:
     table, now_ms = state.tables.incidents, max(state.now_ms, 1)  # 0 would mean "never".
     row = table.find(command.alert, command.subject)
-    status = ABSENT if row is None else FIRING if row.fired_ms else YOUNG
+    status = ABSENT if row is None else FIRING if row.fired_ms else PENDING
     moves = 0 if row is None else row.moves
     is_known = command.alert in state.tables.alerts.by_name
-    if command.moves != moves or command.to not in LEGAL[status] or not is_known:
+    if command.moves != moves or command.to not in LEGAL_TRANSITIONS[status] or not is_known:
         return Rejected.STALE_VERSION
     if row is None:
         owner = prefix_owner(command.alert)
@@ -47,7 +47,7 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
             return Rejected.FULL
         row = Incident(state.next_job_id, command.alert, command.subject, "", now_ms)
         state.next_job_id += 1
-    elif status == YOUNG and command.to == "over":
+    elif status == PENDING and command.to == "over":
         table.drop(row)  # It never fired, so nobody was notified.
         return DONE
     job_ids = row.job_ids
@@ -67,30 +67,32 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
 
 @reduces(AcknowledgeIncident)
 def acknowledge_incident(state: State, command: AcknowledgeIncident, effects: Effects) -> Result:
-    row, table = _firing(state, command.incident_id), responses(state)
+    row, table = _firing_incident(state, command.incident_id), responses(state)
     if row is None or row.alert != command.alert or table.of(row.id).acknowledged_ms:
         return Rejected.STALE_VERSION
     now_ms = max(state.now_ms, 1)
-    for each in state.tables.incidents.announced_with(row):
-        table.put(replace(table.of(each.id), acknowledged_ms=now_ms, acknowledged_by=command.by))
+    for incident in state.tables.incidents.announced_with(row):
+        table.put(
+            replace(table.of(incident.id), acknowledged_ms=now_ms, acknowledged_by=command.by)
+        )
     _notify(state, row.id, command.messages, effects)
     return DONE
 
 
 @reduces(EscalateIncident)
 def escalate_incident(state: State, command: EscalateIncident, effects: Effects) -> Result:
-    row, table = _firing(state, command.incident_id), responses(state)
+    row, table = _firing_incident(state, command.incident_id), responses(state)
     if row is None or table.of(row.id).acknowledged_ms or table.of(row.id).escalated_ms:
         return Rejected.STALE_VERSION
-    for each in state.tables.incidents.announced_with(row):
-        table.put(replace(table.of(each.id), escalated_ms=max(state.now_ms, 1)))
-        notified = tuple(dict.fromkeys((*each.notified, *command.channels)))
-        store_incident(state, replace(each, notified=notified))
+    for incident in state.tables.incidents.announced_with(row):
+        table.put(replace(table.of(incident.id), escalated_ms=max(state.now_ms, 1)))
+        notified = tuple(dict.fromkeys((*incident.notified, *command.channels)))
+        store_incident(state, replace(incident, notified=notified))
     _notify(state, row.id, command.messages, effects)
     return DONE
 
 
-def _firing(state: State, incident_id: int) -> Incident | None:
+def _firing_incident(state: State, incident_id: int) -> Incident | None:
     """Return the incident if it has fired and is still open."""
     row = state.tables.incidents.by_id.get(incident_id)
     return row if row is not None and row.fired_ms and not row.over_ms else None

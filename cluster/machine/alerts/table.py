@@ -16,7 +16,7 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
 from cluster.machine.base.named_resources import Name, NamedRows
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
-from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.schedule_timing_types import Count, Ms
@@ -331,30 +331,35 @@ def _audit_view(
 ) -> tuple[str, Any]:
     if isinstance(command, AcknowledgeIncident):
         is_acknowledged = bool(responses(state).of(command.incident_id).acknowledged_ms)
-        shown = {"incident": str(command.incident_id), "acknowledged": is_acknowledged}
-        return f"alert {command.alert}", shown
+        details = {"incident": str(command.incident_id), "acknowledged": is_acknowledged}
+        return f"alert {command.alert}", details
     row, escalation = alerts(state).find(command.name), escalations(state).find(command.name)
-    more: dict[str, Any] = {}
+    escalation_fields: dict[str, Any] = {}
     if escalation is not None:
-        more = {"escalate_after_ms": escalation.after_ms, "escalate_to": escalation.notify}
-    return f"alert {command.name}", None if row is None else all_but_name(row) | more
+        escalation_fields = {
+            "escalate_after_ms": escalation.after_ms,
+            "escalate_to": escalation.notify,
+        }
+    return f"alert {command.name}", None if row is None else all_but_name(row) | escalation_fields
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a tenant's alerts, and remove its channels from all other alerts."""
     prefix = f"{tenant}."
     for row in [*state.tables.alerts.rows()]:
-        others = tuple(name for name in row.notify if not name.startswith(prefix))
+        other_channels = tuple(name for name in row.notify if not name.startswith(prefix))
         escalation = escalations(state).find(row.name)
         if row.name.startswith(prefix):
             set_alert(state, SetAlert(row.name), effects)
-        elif others != row.notify:
-            set_alert(state, SetAlert(row.name, replace(row, notify=others)), effects)
+        elif other_channels != row.notify:
+            set_alert(state, SetAlert(row.name, replace(row, notify=other_channels)), effects)
         if escalation is not None and not row.name.startswith(prefix):
-            left = tuple(name for name in escalation.notify if not name.startswith(prefix))
+            remaining_channels = tuple(
+                name for name in escalation.notify if not name.startswith(prefix)
+            )
             escalations(state).discard(row.name)
-            if left:
-                escalations(state).put(replace(escalation, notify=left))
+            if remaining_channels:
+                escalations(state).put(replace(escalation, notify=remaining_channels))
         yield
     if state.level >= LEVEL_12:
         for incident_id in state.tables.incidents.forget_closed(prefix):
@@ -380,6 +385,11 @@ RESOURCE_TYPE = ResourceType(
     audit_view=_audit_view,
     reducers=("alerts.incident_transitions",),
     of_tenants=("alert",),
-    forget=_forget,
-    refusals={Rejected.FULL: ("conflict", full_text("alerts", Alerts.rows_max, Alerts.rows_share))},
+    forget=_delete_tenant_rows,
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            table_full_message("alerts", Alerts.rows_max, Alerts.rows_share),
+        )
+    },
 )

@@ -13,11 +13,11 @@ from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definiti
 from cluster.machine.audit.trail import NULL, AuditShares, NoteAct, Signed
 from cluster.machine.base.reducer_registry import REDUCERS, reduces
 from cluster.machine.base.resource_type import AuditView
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import DONE, PerJob, Rejected, Result, Scheduled
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9, is_known
-from cluster.machine.jobs.resource_type import jobs_named
+from cluster.machine.jobs.resource_type import jobs_audit_target
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 
@@ -44,19 +44,19 @@ def apply_signed(state: State, command: Signed, effects: Effects) -> Result:
     target, before = describe(state, inner)
     before_json = _bounded_json(before)
     outcome = REDUCERS[type(inner)](state, inner, effects)
-    result: Result = at_once(outcome) if isinstance(outcome, Generator) else outcome
+    result: Result = run_to_end(outcome) if isinstance(outcome, Generator) else outcome
     if isinstance(result, Rejected):
         return result
     if isinstance(result, PerJob):
         changed = [i for i, code in zip(inner.job_ids, result.codes, strict=True) if not code]
         if not changed:
             return result
-        target, after = jobs_named(changed), {"jobs": len(changed)}
+        target, after = jobs_audit_target(changed), {"jobs": len(changed)}
         if command.jobs:
             after["asked"] = command.jobs
     elif isinstance(result, Scheduled) and not inner.schedule_id:
-        named = msgspec.structs.replace(inner, schedule_id=result.schedule_id)
-        target, after = describe(state, named)
+        with_schedule_id = msgspec.structs.replace(inner, schedule_id=result.schedule_id)
+        target, after = describe(state, with_schedule_id)
     else:
         after = describe(state, inner)[1]
     number = _write(state, command.by, action, target, before_json, _bounded_json(after))

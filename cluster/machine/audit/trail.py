@@ -50,8 +50,8 @@ class Entry(Struct, array_like=True, frozen=True, gc=False):
         """The tenant that this change deleted, or "" for any other change."""
         if self.action != "delete":
             return ""
-        what, _, name = self.target.partition(" ")
-        return name if what == "tenant" else ""
+        kind, _, name = self.target.partition(" ")
+        return name if kind == "tenant" else ""
 
 
 class Signed(Struct, array_like=True, frozen=True, gc=False, tag=70):
@@ -77,11 +77,11 @@ class NoteAct(Struct, array_like=True, frozen=True, gc=False, tag=71):
     target: Annotated[str, Meta(max_length=1_000)] = ""
 
 
-def digest_of(entry: Entry, before: bytes) -> bytes:
+def digest_of(entry: Entry, previous_digest: bytes) -> bytes:
     """Return an entry's digest, given the previous digest. Anyone who has the entries can compute
     it, as `quorate audit verify` does."""
     head = _encode([entry.number, entry.at_ms, entry.by, entry.action, entry.target])
-    return hashlib.sha256(b"\n".join((before, head, entry.before, entry.after))).digest()
+    return hashlib.sha256(b"\n".join((previous_digest, head, entry.before, entry.after))).digest()
 
 
 class Audit:
@@ -167,7 +167,7 @@ class AuditShares:
     row = Entry
 
     def __init__(self) -> None:
-        self._of: dict[str, deque[Entry]] = {}  # by tenant, newest last
+        self._by_tenant: dict[str, deque[Entry]] = {}  # by tenant, newest last
         self._count = 0
 
     def __len__(self) -> int:
@@ -175,30 +175,36 @@ class AuditShares:
 
     def rows(self) -> Iterator[Entry]:
         """Iterate over the entries of all tenants, oldest first."""
-        return iter(sorted((e for own in self._of.values() for e in own), key=lambda e: e.number))
+        return iter(
+            sorted(
+                (e for entries in self._by_tenant.values() for e in entries), key=lambda e: e.number
+            )
+        )
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
-            self._of.setdefault(tenant_in(row.by), deque()).append(row)
+            self._by_tenant.setdefault(tenant_in(row.by), deque()).append(row)
             self._count += 1
 
     def keep(self, entry: Entry) -> None:
         """Store an entry that has left the trail, and evict another if the table is full."""
         self.load((entry,))
         if self._count > SHARES_MAX:
-            most = max(self._of, key=lambda tenant: (len(self._of[tenant]), tenant))
-            self._of[most].popleft()
+            largest_tenant = max(
+                self._by_tenant, key=lambda tenant: (len(self._by_tenant[tenant]), tenant)
+            )
+            self._by_tenant[largest_tenant].popleft()
             self._count -= 1
-            if not self._of[most]:
-                del self._of[most]
+            if not self._by_tenant[largest_tenant]:
+                del self._by_tenant[largest_tenant]
 
     def set_back(self, shift: Shift) -> None:
         """Do nothing: as in the trail, entries keep their original timestamps."""
 
     def check(self) -> None:
-        assert self._count == sum(map(len, self._of.values())), "the entry count is wrong"
-        assert all(self._of.values()), "a tenant without entries is kept"
-        for tenant, own in self._of.items():
-            numbers = [entry.number for entry in own]
+        assert self._count == sum(map(len, self._by_tenant.values())), "the entry count is wrong"
+        assert all(self._by_tenant.values()), "a tenant without entries is kept"
+        for tenant, entries in self._by_tenant.items():
+            numbers = [entry.number for entry in entries]
             assert numbers == sorted(set(numbers)), f"entries of {tenant!r} are out of order"
-            assert {tenant_in(entry.by) for entry in own} == {tenant}, "an entry is misfiled"
+            assert {tenant_in(entry.by) for entry in entries} == {tenant}, "an entry is misfiled"

@@ -6,7 +6,7 @@ from collections.abc import Sequence, Sized
 from operator import lt
 
 
-def same_length(column: Sized, *others: Sized | None) -> None:
+def check_same_length(column: Sized, *others: Sized | None) -> None:
     for other in others:
         if other is not None and len(other) != len(column):
             raise ValueError(
@@ -15,8 +15,8 @@ def same_length(column: Sized, *others: Sized | None) -> None:
             )
 
 
-def shared_out(worker_ids: Sized, counts: Sequence[int], job_ids: Sized) -> None:
-    same_length(worker_ids, counts)
+def check_worker_counts(worker_ids: Sized, counts: Sequence[int], job_ids: Sized) -> None:
+    check_same_length(worker_ids, counts)
     if sum(counts) != len(job_ids):
         raise ValueError(
             f"the log command is malformed: the workers' job counts add up to {sum(counts)}, but "

@@ -33,18 +33,18 @@ class PaginatedDict(dict[K, V]):
 
     def __setitem__(self, key: K, row: V) -> None:
         if self._pending is not None and key not in self:
-            self._note(key)
+            self._mark_pending(key)
         super().__setitem__(key, row)
 
     def __delitem__(self, key: K) -> None:
-        self._note(key)
+        self._mark_pending(key)
         super().__delitem__(key)
 
     def pop(self, key: K, *default: Any) -> Any:
-        self._note(key)
+        self._mark_pending(key)
         return super().pop(key, *default)
 
-    def _note(self, key: K) -> None:
+    def _mark_pending(self, key: K) -> None:
         if self._pending is None:
             return
         self._pending[key] = None
@@ -53,24 +53,24 @@ class PaginatedDict(dict[K, V]):
             self._keys.clear()
 
     @property
-    def is_settled(self) -> bool:
-        """Whether the sorted index is up to date, so that `since` may be used."""
+    def is_indexed(self) -> bool:
+        """Whether the sorted index is up to date, so that `keys_from` may be used."""
         return self._pending is not None and not self._pending
 
-    def settle(self) -> Search[None]:
-        while not self.is_settled:
+    def update_index(self) -> Search[None]:
+        while not self.is_indexed:
             if self._pending is None:
                 self._pending = dict.fromkeys(self)
-            some = list(islice(self._pending, ITEMS_PER_YIELD))
-            for key in some:
+            chunk = list(islice(self._pending, ITEMS_PER_YIELD))
+            for key in chunk:
                 del self._pending[key]
                 if key not in self:
                     self._keys.discard(key)
-            self._keys.update([key for key in some if key in self and key not in self._keys])
+            self._keys.update([key for key in chunk if key in self and key not in self._keys])
             if self._pending:
                 yield
 
-    def since(self, first: K) -> Iterator[K]:
+    def keys_from(self, first: K) -> Iterator[K]:
         """Iterate over the keys from `first` on, in order. The iterator is invalid after a
         yield."""
         keys: Iterator[K] = self._keys.irange(first)
@@ -79,29 +79,29 @@ class PaginatedDict(dict[K, V]):
 
 def settle(tables: Collection[PaginatedDict[Any, Any]]) -> Search[None]:
     """Bring the indexes of all these tables up to date. One may change while another is updated."""
-    while not all(table.is_settled for table in tables):
+    while not all(table.is_indexed for table in tables):
         for table in tables:
-            yield from table.settle()
+            yield from table.update_index()
 
 
 def names_after(
     tables: Collection[PaginatedDict[str, Any]],
-    place: str,
+    after: str,
     limit: int,
-    beginnings: Iterable[str] = ("",),
+    prefixes: Iterable[str] = ("",),
     names: Iterable[str] = (),
 ) -> Search[list[str]]:
-    """Return up to `limit` sorted names after `place` from any of these tables. A name must start
-    with one of `beginnings` or be listed in `names`."""
+    """Return up to `limit` sorted names after `after` from any of these tables. A name must start
+    with one of `prefixes` or be listed in `names`."""
     yield from settle(tables)
     ranges: list[Iterable[str]] = [sorted(n for n in names if any(n in table for table in tables))]
-    for beginning in beginnings:
+    for prefix in prefixes:
         for table in tables:
-            found = table.since(max(place, beginning))
-            ranges.append(takewhile(_has_prefix(beginning), found) if beginning else found)
-    each = (name for name, _ in groupby(merge(*ranges)) if name > place)
-    return list(islice(each, limit))
+            keys = table.keys_from(max(after, prefix))
+            ranges.append(takewhile(_has_prefix(prefix), keys) if prefix else keys)
+    merged = (name for name, _ in groupby(merge(*ranges)) if name > after)
+    return list(islice(merged, limit))
 
 
-def _has_prefix(beginning: str) -> Any:
-    return lambda name: name.startswith(beginning)
+def _has_prefix(prefix: str) -> Any:
+    return lambda name: name.startswith(prefix)

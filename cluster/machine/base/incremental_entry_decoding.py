@@ -29,7 +29,7 @@ from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup, SubmitD
 from cluster.schedule_timing_types import Ms
 
 LARGE_BYTES = 256 << 10
-GROUPS_AT_ONCE = 500
+GROUPS_PER_YIELD = 500
 
 Submission = SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated
 
@@ -78,14 +78,16 @@ def _decode_large(raw: Raw) -> Steps[Submission | None]:
     if len(raw) <= LARGE_BYTES:
         return None
     try:
-        found = _decode_submission(raw)
-        if len(found.groups) <= GROUPS_AT_ONCE or found.tag not in SUBMISSIONS:
+        submission = _decode_submission(raw)
+        if len(submission.groups) <= GROUPS_PER_YIELD or submission.tag not in SUBMISSIONS:
             return None
-        command, decode_group = SUBMISSIONS[found.tag]
+        command, decode_group = SUBMISSIONS[submission.tag]
         groups: list[Any] = []
-        for start in range(0, len(found.groups), GROUPS_AT_ONCE):
+        for start in range(0, len(submission.groups), GROUPS_PER_YIELD):
             yield
-            groups += map(decode_group, found.groups[start : start + GROUPS_AT_ONCE])
+            groups += map(decode_group, submission.groups[start : start + GROUPS_PER_YIELD])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
-    return command(groups, found.request_key, found.fingerprint, found.request_ttl_ms)
+    return command(
+        groups, submission.request_key, submission.fingerprint, submission.request_ttl_ms
+    )

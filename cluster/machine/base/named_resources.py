@@ -15,7 +15,7 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import DeleteTenantRows, ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
 
@@ -139,11 +139,14 @@ def named_resource_type(
 
 
 def named_refusals(
-    name: str, unknown: str, table: type[NamedRows[Any]]
+    name: str, unknown_code: str, table: type[NamedRows[Any]]
 ) -> dict[Rejected, tuple[str, str]]:
     return {
-        Rejected.UNKNOWN: (unknown, f"no {name} has this name"),
-        Rejected.FULL: ("conflict", full_text(f"{name}s", table.rows_max, table.rows_share)),
+        Rejected.UNKNOWN: (unknown_code, f"no {name} has this name"),
+        Rejected.FULL: (
+            "conflict",
+            table_full_message(f"{name}s", table.rows_max, table.rows_share),
+        ),
     }
 
 

@@ -24,9 +24,9 @@ def first_by(rows: Sequence[T], key: Callable[[T], Any], limit: int) -> Search[l
     found: list[tuple[Any, T]] = []
     for start in range(0, len(rows), ITEMS_PER_YIELD):
         keyed = [(key(row), row) for row in rows[start : start + ITEMS_PER_YIELD]]
-        more = [each for each in keyed if each[0] is not None]
-        if more:
-            found = sorted([*found, *more], key=itemgetter(0))[:limit]
+        candidates = [each for each in keyed if each[0] is not None]
+        if candidates:
+            found = sorted([*found, *candidates], key=itemgetter(0))[:limit]
         yield
     return [row for _, row in found]
 
@@ -35,14 +35,14 @@ def known_queues(
     state: State,
     after: str,
     limit: int,
-    beginnings: Collection[str] = ("",),
+    prefixes: Collection[str] = ("",),
     names: Collection[str] = (),
 ) -> Search[list[str]]:
     """Return a page of the names of queues that have jobs, recently had jobs, or have settings. The
     arguments are those of `names_after`."""
     tables = state.tables
-    named = (tables.queues, tables.controls.queues, tables.limits.queues)
-    return names_after(named, after, limit, beginnings, names)
+    name_tables = (tables.queues, tables.controls.queues, tables.limits.queues)
+    return names_after(name_tables, after, limit, prefixes, names)
 
 
 def known_tasks(
@@ -65,9 +65,9 @@ def key_limits(
     """Return a page of the limits on keys that start with `prefix`, sorted by key and value."""
     table = state.tables.limits.by_subject
     yield from settle([table])
-    place = Subject("key", *after)
+    cursor = Subject("key", *after)
     subjects = takewhile(
         lambda subject: subject.kind == "key" and subject.name.startswith(prefix),
-        table.since(max(place, Subject("key", prefix))),
+        table.keys_from(max(cursor, Subject("key", prefix))),
     )
-    return [table[each] for each in islice((s for s in subjects if s > place), limit)]
+    return [table[each] for each in islice((s for s in subjects if s > cursor), limit)]

@@ -125,11 +125,13 @@ class Rows(ABC, Generic[K, Row]):
 
     def set_back(self, shift: Shift) -> None:
         for row in [*self._rows.values()]:
-            times = {each: at_ms for each in self.timestamp_fields if (at_ms := getattr(row, each))}
+            times = {
+                field: at_ms for field in self.timestamp_fields if (at_ms := getattr(row, field))
+            }
             if times:
                 self.put(
                     replace(
-                        row, **{each: shift.correct_past(at_ms) for each, at_ms in times.items()}
+                        row, **{field: shift.correct_past(at_ms) for field, at_ms in times.items()}
                     )
                 )
 

@@ -11,7 +11,7 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 SHORT_LIST_MAX = 16
 NO_RUNS: list[tuple[int, int]] = []
-ALL_MADE: dict[int, Any] = {}
+NO_LAZY_RUNS: dict[int, Any] = {}
 
 
 class LazyRun(Protocol[T_co]):
@@ -32,23 +32,23 @@ class RunList(list[T], Generic[T]):
 
     # Most instances have no runs, so they share these empty defaults.
     runs: list[tuple[int, int]] = NO_RUNS
-    lazy_runs: dict[int, LazyRun[T]] = ALL_MADE  # by start index
+    lazy_runs: dict[int, LazyRun[T]] = NO_LAZY_RUNS  # by start index
 
     @staticmethod
-    def similarity_key(fact: Any) -> object:
+    def similarity_key(entry: Any) -> object:
         """Return the key by which neighbouring entries count as similar."""
         raise NotImplementedError
 
-    def add_run(self, facts: Sequence[T]) -> None:
+    def add_run(self, entries: Sequence[T]) -> None:
         """Append entries that are known to be similar."""
-        self.note_run(len(self), len(facts))
-        self += facts
+        self.note_run(len(self), len(entries))
+        self += entries
 
-    def add_lazy_run(self, first: T, count: int, together: LazyRun[T]) -> None:
+    def add_lazy_run(self, first: T, count: int, lazy_run: LazyRun[T]) -> None:
         self.note_run(len(self), count)
-        if self.lazy_runs is ALL_MADE:
+        if self.lazy_runs is NO_LAZY_RUNS:
             self.lazy_runs = {}
-        self.lazy_runs[len(self)] = together
+        self.lazy_runs[len(self)] = lazy_run
         self += repeat(first, count)
 
     def note_run(self, start: int, count: int) -> None:
@@ -59,32 +59,32 @@ class RunList(list[T], Generic[T]):
     def parts(self) -> Iterator[tuple[list[T], int]]:
         """Yield the list as `(entries, times)` pairs. A run of similar entries comes as its first
         entry and its length. The entries between runs come with `times` 1."""
-        at = 0
+        position = 0
         for start, count in self.runs:
-            if at < start:
-                yield super().__getitem__(slice(at, start)), 1
+            if position < start:
+                yield super().__getitem__(slice(position, start)), 1
             yield [super().__getitem__(start)], count
-            at = start + count
-        if at < len(self):
-            yield super().__getitem__(slice(at, len(self))), 1
+            position = start + count
+        if position < len(self):
+            yield super().__getitem__(slice(position, len(self))), 1
 
-    def segments(self, at: int = 0) -> Iterator[tuple[list[T], LazyRun[T] | None]]:
-        """Yield the list from index `at` on without materialising it: `(entries, None)` for
+    def segments(self, position: int = 0) -> Iterator[tuple[list[T], LazyRun[T] | None]]:
+        """Yield the list from index `position` on without materialising it: `(entries, None)` for
         ordinary entries, and `([], run)` for a lazy run."""
-        for start, together in self.lazy_runs.items():
-            if start < at:
+        for start, lazy_run in self.lazy_runs.items():
+            if start < position:
                 continue
-            yield super().__getitem__(slice(at, start)), None
-            yield [], together
-            at = start + len(together.ids)
-        yield super().__getitem__(slice(at, len(self))), None
+            yield super().__getitem__(slice(position, start)), None
+            yield [], lazy_run
+            position = start + len(lazy_run.ids)
+        yield super().__getitem__(slice(position, len(self))), None
 
-    def lazy_ids_at(self, place: int) -> Sequence[int]:
+    def lazy_ids_at(self, index: int) -> Sequence[int]:
         """Return the job ids of the lazy run that starts at this index, or nothing if none does."""
-        together = self.lazy_runs.get(place)
-        return () if together is None else together.ids
+        lazy_run = self.lazy_runs.get(index)
+        return () if lazy_run is None else lazy_run.ids
 
-    def like_last(self) -> T:
+    def peek_last(self) -> T:
         """Return the last entry without materialising the list. If that entry belongs to a lazy
         run, return the run's first entry, which is similar."""
         return super().__getitem__(-1)
@@ -97,17 +97,17 @@ class RunList(list[T], Generic[T]):
         return self._merged()
 
     def _merged(self) -> Iterator[tuple[T, int]]:
-        for facts, times in self.parts():
-            for _, run in groupby(facts, key=self.similarity_key):
+        for entries, times in self.parts():
+            for _, run in groupby(entries, key=self.similarity_key):
                 first, *others = run
                 yield first, times + len(others)
 
     def _materialise(self) -> None:
         """Materialise all lazy runs. Two threads may safely do this at the same time."""
-        for start, together in self.lazy_runs.items():
-            made = together.each()
-            super().__setitem__(slice(start, start + len(made)), made)
-        self.lazy_runs = ALL_MADE
+        for start, lazy_run in self.lazy_runs.items():
+            entries = lazy_run.each()
+            super().__setitem__(slice(start, start + len(entries)), entries)
+        self.lazy_runs = NO_LAZY_RUNS
 
     def __iter__(self) -> Iterator[T]:
         if self.lazy_runs:
@@ -118,7 +118,7 @@ class RunList(list[T], Generic[T]):
     def __getitem__(self, place: SupportsIndex) -> T: ...
     @overload
     def __getitem__(self, place: slice) -> list[T]: ...
-    def __getitem__(self, place: Any) -> Any:
+    def __getitem__(self, index: Any) -> Any:
         if self.lazy_runs:
             self._materialise()
-        return super().__getitem__(place)
+        return super().__getitem__(index)

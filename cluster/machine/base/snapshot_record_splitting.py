@@ -22,7 +22,7 @@ def lists(rows: Iterable[Row]) -> Iterator[list[Row]]:
         yield chunk
 
 
-def lists_by_weight(
+def chunks_by_weight(
     rows: Iterable[Row],
     weight: Callable[[list[Row]], int],
     target: int = RECORD_BYTES_TARGET,

@@ -65,9 +65,11 @@ class Usage:
         return self.total - sum([self.by_owner.get(tenant, 0) for tenant in tenants])
 
 
-def full_text(things: str, limit: int, share: int, advice: str = "Delete one first.") -> str:
+def table_full_message(
+    resource_name: str, limit: int, share: int, advice: str = "Delete one first."
+) -> str:
     """Return the message for a request that `Usage.has_room` refuses."""
     return (
-        f"The cluster holds its limit of {limit:,} {things}, and this tenant has used its "
+        f"The cluster holds its limit of {limit:,} {resource_name}, and this tenant has used its "
         f"guaranteed share of {share:,}. Nothing was stored. {advice}"
     )

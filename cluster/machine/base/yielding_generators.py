@@ -12,7 +12,7 @@ T = TypeVar("T")
 Steps = Generator[None, None, T]
 
 
-def at_once(work: Steps[T]) -> T:
+def run_to_end(work: Steps[T]) -> T:
     """Run the generator to its end and return its result."""
     while True:
         try:
@@ -22,7 +22,7 @@ def at_once(work: Steps[T]) -> T:
             return answer
 
 
-def at_once_if_short(work: Steps[T]) -> T | None:
+def run_if_no_yield(work: Steps[T]) -> T | None:
     """Return the generator's result if it finishes without yielding. Otherwise close it and return
     None."""
     try:

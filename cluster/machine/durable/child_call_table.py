@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.durable.step_journal import Wait
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched, Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, WatcherIndex
 
 # Watcher kinds. CALLS fires when a called job ends. CALLERS fires when a caller ends, and cancels
 # its open calls. UNDOS fires once the caller's attempt has really stopped, and undoes its completed
@@ -22,9 +22,9 @@ CALLS, CALLERS, UNDOS = "calls", "callers", "undos"
 class Called(Struct, array_like=True, frozen=True, gc=False):
     """One call of a child job by a durable function.
 
-    `wait` is the caller's wait for the job. `is_own` is true if the call created the job. `outcome`
-    is set when the job completes, and is passed to `undo`. `has_failed` is true if the job is or
-    was a dead letter.
+    `wait` is the caller's wait for the job. `is_visible_to_caller` is true if the call created the
+    job. `outcome` is set when the job completes, and is passed to `undo`. `has_failed` is true if
+    the job is or was a dead letter.
     """
 
     wait: Wait
@@ -57,7 +57,7 @@ class Callers(Rows[int, Caller]):
     section = "callers"
     row = Caller
 
-    def __init__(self, watched: Watched) -> None:
+    def __init__(self, watched: WatcherIndex) -> None:
         super().__init__()
         self._watched = watched
 
@@ -67,13 +67,13 @@ class Callers(Rows[int, Caller]):
     def get(self, job_id: int) -> Caller:
         return self._rows[job_id]
 
-    def open_of(self, job_id: int) -> list[int]:
+    def open_calls(self, job_id: int) -> list[int]:
         """Return the ids of the function's calls that have neither ended nor been abandoned."""
         row = self._rows.get(job_id)
         calls = row.calls.items() if row is not None else ()
         return [i for i, each in calls if each.is_open and not each.is_abandoned]
 
-    def stopping_of(self, job_id: int) -> list[int]:
+    def stopping_calls(self, job_id: int) -> list[int]:
         """Return the ids of the function's abandoned calls that may still complete."""
         row = self._rows.get(job_id)
         calls = row.calls.items() if row is not None else ()
@@ -107,9 +107,9 @@ class Callers(Rows[int, Caller]):
         if caller not in self._rows:
             self.put(Caller(caller, {}))
         calls = self._rows[caller].calls
-        known = calls.setdefault(job_id, called)  # A unique key may name a known job.
-        if known.is_abandoned:
-            calls[job_id] = replace(called, is_own=known.is_own)
+        existing = calls.setdefault(job_id, called)  # A unique key may name a known job.
+        if existing.is_abandoned:
+            calls[job_id] = replace(called, is_own=existing.is_own)
         self._watched.add(job_id, Watcher(CALLS, caller))
 
     def complete(self, row: Caller, job_id: int, outcome: bytes) -> None:

@@ -17,11 +17,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.yielding_generators import Steps, at_once, in_steps
+from cluster.machine.base.yielding_generators import Steps, in_steps, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
-from cluster.machine.durable.step_journal import BROKEN, ENDED, Call, Function, Wait
+from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
 from cluster.machine.durable.steps_kept_on_retry import (
     REPAIRED,
     mark_undone,
@@ -38,7 +38,7 @@ from cluster.machine.jobs.create_cancel_expire import (
 )
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.jobs.links.commands import LinkedGroup, SubmitLinked
-from cluster.machine.jobs.links.compensation_queue_choice import with_queue
+from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import (
     create_after,
     create_callbacks,
@@ -56,41 +56,43 @@ from cluster.machine.jobs.links.tables import Dependents
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 
-AT_ONCE = 100  # jobs created or cancelled before yielding to the event loop
-ENDS = {lifecycle.COMPLETED: "has completed", lifecycle.FAILED: "has failed"}
+JOBS_PER_YIELD = 100  # jobs created or cancelled before yielding to the event loop
+OUTCOME_TEXTS = {lifecycle.COMPLETED: "has completed", lifecycle.FAILED: "has failed"}
 IMMEDIATE_WATCHER_KINDS.add(CALLERS)
 
 
 def call(state: State, job: Job, row: Function, move: Call, effects: Effects) -> Rejected | int:
     """Apply a function's call of a child job: create the child, or find the job that has its unique
     key, and open a wait for its end. Return 0 or the rejection."""
-    tables, first = state.tables, state.next_job_id
+    tables, first_new_id = state.tables, state.next_job_id
     if move.end is not None:
         functions(state).open(row, replace(move.wait, opened_ms=state.now_ms))
         end_wait(state, row, row.waits[-1], move.end.kind, bytes(move.end.value), effects)
         return 0
-    called = _create(state, job, move, effects)
-    if isinstance(called, Rejected):
-        return called
-    if called in (0, job.id):
+    child_id = _create_child(state, job, move, effects)
+    if isinstance(child_id, Rejected):
+        return child_id
+    if child_id in (0, job.id):
         return Rejected.CONFLICT
-    wait = replace(move.wait, awaited_job=called, opened_ms=state.now_ms)
-    letter = tables.dead.get(called)
+    wait = replace(move.wait, awaited_job=child_id, opened_ms=state.now_ms)
+    letter = tables.dead.get(child_id)
     if letter is not None:  # A dead letter still holds the unique key.
         functions(state).open(row, wait)
         error = letter.error_type, letter.error_message
-        ended = outcome_json(Finished(letter.job, letter.finished_ms, None, *error))
-        end_wait(state, row, wait, BROKEN, ended, effects)
+        outcome = outcome_json(Finished(letter.job, letter.finished_ms, None, *error))
+        end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome, effects)
         return 0
-    if called not in tables.jobs:
+    if child_id not in tables.jobs:
         return Rejected.JOB_OVER
     functions(state).open(row, wait)
-    is_own = called >= first
-    undo = move.undo and with_queue(state, move.undo, tables.jobs[called].spec_row.spec.queue)
-    tables.callers.add(job.id, called, Called(wait, is_own, undo))
+    is_own = child_id >= first_new_id
+    undo = move.undo and with_compensation_queue(
+        state, move.undo, tables.jobs[child_id].spec_row.spec.queue
+    )
+    tables.callers.add(job.id, child_id, Called(wait, is_own, undo))
     if not is_own:
-        _adopt(state, job.id, called, effects)
-        raise_priority(state, [called], job.spec_row.spec.priority, effects)
+        _adopt(state, job.id, child_id, effects)
+        raise_priority(state, [child_id], job.spec_row.spec.priority, effects)
     return 0
 
 
@@ -109,28 +111,28 @@ def _make_owner(row: Caller, job_id: int) -> None:
     row.calls[job_id] = replace(row.calls[job_id], is_own=True)
 
 
-def _create(state: State, job: Job, move: Call, effects: Effects) -> int | Rejected:
+def _create_child(state: State, job: Job, move: Call, effects: Effects) -> int | Rejected:
     """Submit the called job, at least as urgent as its caller, and return its id."""
     group: LinkedGroup = move.groups[0]
     if group.spec.priority > job.spec_row.spec.priority:
         group = replace(group, spec=replace(group.spec, priority=job.spec_row.spec.priority))
-    first = state.next_job_id
-    result = at_once(in_steps(submit_linked(state, SubmitLinked([group]), effects)))
+    first_new_id = state.next_job_id
+    result = run_to_end(in_steps(submit_linked(state, SubmitLinked([group]), effects)))
     state.new_jobs, state.submitted = NO_JOBS, None
     if not isinstance(result, Submitted):
         assert isinstance(result, Rejected)
         return result
-    called = result.first if result.ids is None else result.ids[0]
-    if called >= first:
-        if (logical := logical_time_of(job)) is not None:
-            attach_logical_time(state, range(called, called + 1), logical)
-        if move.notes and called in state.tables.jobs:
-            state.tables.job_notes.put(called, move.notes)
+    child_id = result.first if result.ids is None else result.ids[0]
+    if child_id >= first_new_id:
+        if (logical_time := logical_time_of(job)) is not None:
+            attach_logical_time(state, range(child_id, child_id + 1), logical_time)
+        if move.notes and child_id in state.tables.jobs:
+            state.tables.job_notes.put(child_id, move.notes)
         if move.keys is not None:
-            state.tables.job_keys.put(called, move.keys)
+            state.tables.job_keys.put(child_id, move.keys)
         else:
-            state.next_jobs.append(called)  # The job may be assigned in this log entry.
-    return called
+            state.unblocked_jobs.append(child_id)  # The job may be assigned in this log entry.
+    return child_id
 
 
 # -- the end of what was called --------------------------------------------------------------------
@@ -144,7 +146,7 @@ def call_ended(state: State, watcher: Watcher, finished: Finished, effects: Effe
     if called.is_abandoned:
         _abandoned_ended(state, row, finished, effects)
         return
-    kind = ENDED if job.state == lifecycle.COMPLETED else BROKEN
+    kind = ENDED if job.state == lifecycle.COMPLETED else JOB_UNSUCCESSFUL
     if kind == ENDED:
         callers.complete(row, job.id, outcome)
     elif job.state == lifecycle.FAILED:
@@ -158,7 +160,7 @@ def call_ended(state: State, watcher: Watcher, finished: Finished, effects: Effe
     for wait in waits:
         end_wait(state, function, wait, kind, outcome, effects)
     if not waits and kind == ENDED and called.has_failed and watcher.id in state.tables.dead:
-        _correct(state, function, called, outcome)
+        _replace_failure_record(state, function, called, outcome)
 
 
 def _abandoned_ended(state: State, row: Caller, finished: Finished, effects: Effects) -> None:
@@ -172,12 +174,12 @@ def _abandoned_ended(state: State, row: Caller, finished: Finished, effects: Eff
 def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
     """Undoes the completed calls that the function has abandoned, once none of them runs."""
     tables = state.tables
-    if tables.callers.stopping_of(row.job_id) or row.job_id in tables.stopping.by_job:
+    if tables.callers.stopping_calls(row.job_id) or row.job_id in tables.stopping.by_job:
         return
-    done = [i for i in reversed(row.calls) if row.calls[i].is_abandoned]
-    undone = [row.calls[i] for i in done]
-    last_undo = at_once(_create_undos(state, undone, effects))
-    for job_id in done:
+    abandoned_ids = [i for i in reversed(row.calls) if row.calls[i].is_abandoned]
+    undone = [row.calls[i] for i in abandoned_ids]
+    last_undo = run_to_end(_create_undos(state, undone, effects))
+    for job_id in abandoned_ids:
         tables.callers.remove(row, job_id)
     if last_undo and row.job_id in tables.dead:
         _prepare_retry(state, row, undone, last_undo)
@@ -185,19 +187,19 @@ def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
         tables.callers.drop(row.job_id)
 
 
-def _correct(state: State, row: Function, called: Called, outcome: bytes) -> None:
+def _replace_failure_record(state: State, row: Function, called: Called, outcome: bytes) -> None:
     """Replace the failure record of a call that has since been retried and completed. When the
     failed caller is retried, it continues with that result."""
-    handled = records_before_last_step(row) if state.level >= LEVEL_12 else 0
+    handled_records = records_before_last_step(row) if state.level >= LEVEL_12 else 0
     records = tuple(
         replace(
             each,
             kind=ENDED,
             value=outcome,
             at_ms=state.now_ms,
-            event_number=REPAIRED * (n < handled),
+            event_number=REPAIRED * (n < handled_records),
         )
-        if each.kind == BROKEN and each.name == called.wait.name
+        if each.kind == JOB_UNSUCCESSFUL and each.name == called.wait.name
         else each
         for n, each in enumerate(row.records)
     )
@@ -221,32 +223,32 @@ def reopen_waits(state: State, watcher: Watcher, job_id: int) -> None:
     for called_id, called in state.tables.callers.get(job_id).calls.items():
         if row is None or called_id not in state.tables.jobs or called.is_abandoned:
             continue
-        known = {*(each.name for each in row.records), *(each.name for each in row.waits)}
-        if called.wait.name not in known:
+        journal_names = {*(each.name for each in row.records), *(each.name for each in row.waits)}
+        if called.wait.name not in journal_names:
             functions(state).open(row, replace(called.wait, opened_ms=state.now_ms))
 
 
 @on_end(CALLERS)
-def cancel_open(
+def cancel_open_calls(
     state: State, watcher: Watcher, finished: Finished, effects: Effects
 ) -> Steps[None]:
     """Cancel the unfinished calls of a caller that has ended."""
-    how = ENDS.get(finished.job.state, "was cancelled")
-    yield from cancel_calls(state, watcher.id, how, effects)
+    caller_outcome = OUTCOME_TEXTS.get(finished.job.state, "was cancelled")
+    yield from cancel_calls(state, watcher.id, caller_outcome, effects)
 
 
-def cancel_calls(state: State, caller: int, why: str, effects: Effects) -> Steps[None]:
+def cancel_calls(state: State, caller: int, caller_outcome: str, effects: Effects) -> Steps[None]:
     """Cancel the calls of this caller that have not ended."""
     row = state.tables.callers.find(caller)
-    live = [i for i in row.calls if i in state.tables.jobs] if row is not None else []
-    for count, job_id in enumerate(live, 1):
+    live_ids = [i for i in row.calls if i in state.tables.jobs] if row is not None else []
+    for count, job_id in enumerate(live_ids, 1):
         assert row is not None
-        _cancel(state, row, job_id, why, effects)
-        if count % AT_ONCE == 0:
+        _cancel(state, row, job_id, caller_outcome, effects)
+        if count % JOBS_PER_YIELD == 0:
             yield
 
 
-def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) -> None:
+def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects: Effects) -> None:
     """Close the caller's waits for a job and cancel the job, unless someone else submitted it or
     another function takes it over."""
     called, function = row.calls[job_id], functions(state).find(row.job_id)
@@ -256,23 +258,23 @@ def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) 
         for wait in function.waits:
             if wait.awaited_job == job_id:
                 functions(state).close(function, wait)
-    is_last = called.is_own and not _pass_on(state, row, job_id)
-    job = state.mutable_job(job_id) if is_last else None
+    should_cancel = called.is_own and not _transfer_ownership(state, row, job_id)
+    job = state.mutable_job(job_id) if should_cancel else None
     may_need_undo = called.undo is not None and state.level >= LEVEL_12
-    reason = f"job {row.job_id}, which called it, {why}"
+    reason = f"job {row.job_id}, which called it, {caller_outcome}"
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:
             ask_to_stop(state, job, effects)
         else:
             cancel_one(state, job, reason, effects)
-    if is_last and may_need_undo and job_id in state.tables.jobs:
+    if should_cancel and may_need_undo and job_id in state.tables.jobs:
         row.calls[job_id] = replace(called, has_failed=False)  # It may be a retried dead letter.
         state.tables.callers.abandon(row, job_id)
     else:
         state.tables.callers.remove(row, job_id)
 
 
-def _pass_on(state: State, row: Caller, job_id: int) -> bool:
+def _transfer_ownership(state: State, row: Caller, job_id: int) -> bool:
     """Make another function that waits for this child job its owner, so that the child need not be
     cancelled. Return whether there is such a function."""
     for other in state.tables.callers.callers_of(job_id) if state.level >= LEVEL_12 else ():
@@ -298,45 +300,47 @@ def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -
     time, the latest call first, because later calls may depend on earlier ones."""
     callers, has_failed = state.tables.callers, finished.job.state == lifecycle.FAILED
     row = callers.get(watcher.id)
-    done = [each for each in reversed(row.calls.values()) if each.outcome]
-    if finished.job.state == lifecycle.COMPLETED or not done:
+    completed = [each for each in reversed(row.calls.values()) if each.outcome]
+    if finished.job.state == lifecycle.COMPLETED or not completed:
         if not (has_failed and row.calls):
             callers.forget_calls(row.job_id)
         return
-    if callers.stopping_of(row.job_id):  # The undos start when the last abandoned call has ended.
+    if callers.stopping_calls(
+        row.job_id
+    ):  # The undos start when the last abandoned call has ended.
         for job_id in [i for i, each in row.calls.items() if each.outcome]:
             callers.abandon(row, job_id)
         callers.forget_calls(row.job_id)
         return
     callers.drop(row.job_id)
-    first = state.next_job_id
-    last_undo = yield from _create_undos(state, done, effects)
-    if (logical := logical_time_of(finished.job)) is not None:
-        attach_logical_time(state, range(first, last_undo + 1), logical)
-    state.tables.undo_log.follow_undos(row.job_id, first, last_undo)
+    first_undo = state.next_job_id
+    last_undo = yield from _create_undos(state, completed, effects)
+    if (logical_time := logical_time_of(finished.job)) is not None:
+        attach_logical_time(state, range(first_undo, last_undo + 1), logical_time)
+    state.tables.undo_log.record_compensations(row.job_id, first_undo, last_undo)
     if has_failed:
-        _prepare_retry(state, row, done, last_undo)
+        _prepare_retry(state, row, completed, last_undo)
 
 
-def _create_undos(state: State, done: list[Called], effects: Effects) -> Steps[int]:
+def _create_undos(state: State, completed: list[Called], effects: Effects) -> Steps[int]:
     """Create a chain of undo jobs, each waiting for the previous one. Return the last id, or 0."""
-    before = 0
-    for count, called in enumerate(done, 1):
+    previous_id = 0
+    for count, called in enumerate(completed, 1):
         assert called.undo is not None
-        if before:
-            before = create_after(state, before, called.undo, called.outcome, effects)
+        if previous_id:
+            previous_id = create_after(state, previous_id, called.undo, called.outcome, effects)
         else:
-            before = create_callbacks(state, called.undo, [called.outcome], effects)[0]
-        if count % AT_ONCE == 0:
+            previous_id = create_callbacks(state, called.undo, [called.outcome], effects)[0]
+        if count % JOBS_PER_YIELD == 0:
             yield
-    return before
+    return previous_id
 
 
 def _prepare_retry(state: State, row: Caller, undone: list[Called], last_undo: int) -> None:
     """Make a retry of this dead letter wait for the last undo of its calls. Below feature level 12,
     the function also loses all of its records."""
     if state.level < LEVEL_12:
-        trim_for_retry(state, row.job_id, forgets=True)
+        trim_for_retry(state, row.job_id, drop_all=True)
     else:
         state.tables.callers.forget_failed(row.job_id)
         mark_undone(state, row.job_id, {each.wait.name for each in undone})

@@ -11,7 +11,7 @@ from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
-from cluster.machine.jobs.ending.failed_attempts import due_now
+from cluster.machine.jobs.ending.failed_attempts import make_due_now
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import STOP
@@ -20,13 +20,13 @@ from cluster.machine.time.replicated_timers import STOP
 FORCE_AFTER_MS = 30_000
 
 
-def cleans_up(state: State, job_id: int) -> bool:
+def would_clean_up(state: State, job_id: int) -> bool:
     """Return whether cancelling this job now would leave it alive for its clean-up."""
     row = state.tables.functions.find(job_id)
     if row is None or not row.has_clean_up():
         return False
-    earlier = row.cancellation()
-    return earlier is None or state.now_ms - earlier.at_ms < FORCE_AFTER_MS
+    cancellation = row.cancellation()
+    return cancellation is None or state.now_ms - cancellation.at_ms < FORCE_AFTER_MS
 
 
 def has_clean_up(state: State, job_id: int) -> bool:
@@ -37,7 +37,7 @@ def has_clean_up(state: State, job_id: int) -> bool:
 def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> bool:
     """Record a cancellation and wake the function for its clean-up. Return False, with nothing
     changed, if the job has to be cancelled at once instead."""
-    if not cleans_up(state, job.id):
+    if not would_clean_up(state, job.id):
         return False
     table = state.tables.functions
     row = table.by_job[job.id]
@@ -47,7 +47,7 @@ def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> boo
     if job.state == lifecycle.RUNNING:
         effects.functions_woken.append((job.worker_id, job.id, job.attempt))
     elif job.state == lifecycle.RETRYING:
-        due_now(state, job, effects)
+        make_due_now(state, job, effects)
     return True
 
 
@@ -59,17 +59,17 @@ def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> boo
 # plain function cannot be interrupted, and may still complete its work. So from feature level 12 on
 # such a call is only asked to stop. It ends as completed or cancelled when its worker says which.
 
-STOP_MS = 24 * 3_600_000  # After this time the call is cancelled whatever it does.
+STOP_TIMEOUT_MS = 24 * 3_600_000  # After this time the call is cancelled whatever it does.
 
 
-def must_report(state: State, job_id: int) -> bool:
+def cancel_awaits_report(state: State, job_id: int) -> bool:
     """Return whether a cancellation of this job has to wait for its worker's report. A second
     cancellation does not, unless it comes so soon that it may be a repeated request."""
     job = state.tables.jobs.row(job_id)
     if state.level < LEVEL_12 or job is None or job.state != lifecycle.RUNNING:
         return False
     stop_by_ms = job.extra.stop_by_ms if job.extra is not None else 0
-    if stop_by_ms and state.now_ms >= stop_by_ms - STOP_MS + FORCE_AFTER_MS:
+    if stop_by_ms and state.now_ms >= stop_by_ms - STOP_TIMEOUT_MS + FORCE_AFTER_MS:
         return False
     callers = state.tables.callers.callers_of(job_id)
     return any(row.calls[job_id].undo is not None for row in callers)
@@ -89,6 +89,6 @@ def ask_to_stop(state: State, job: Job, effects: Effects) -> None:
     """Ask the worker to stop a running job. The job is not retried after this attempt."""
     extra = extra_of(job)
     if not extra.stop_by_ms:
-        extra.stop_by_ms = state.now_ms + STOP_MS
+        extra.stop_by_ms = state.now_ms + STOP_TIMEOUT_MS
         extra.stop_timer = state.timers.add(extra.stop_by_ms, STOP, [job.id])
         effects.jobs_stopping.append((job.worker_id, job.id, job.attempt))

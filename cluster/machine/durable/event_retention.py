@@ -29,7 +29,7 @@ from cluster.machine.durable.table import PastEvent, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import (
     PREFIX,
     READERS_PRUNED_FROM,
-    AskedTopics,
+    AwaitedTopics,
     Backlog,
     Backlogs,
 )
@@ -40,9 +40,9 @@ from cluster.schedule_timing_types import key_bucket
 BYTES_MAX = 128 << 20  # all backlogs together; exceeds what the last events of all names need
 BYTES_SHARE = 4 << 20  # guaranteed to each tenant, whatever the others use
 NAME_BYTES_MAX = 64 << 20
-HOLD_MS = 5_000  # until a protected event is considered for eviction again
+EVICTION_RETRY_MS = 5_000  # until a protected event is considered for eviction again
 RECHECK_MIN_MS, RECHECK_MAX_MS = 60_000, 86_400_000  # for an event whose ttl has passed
-DROPPED_AT_ONCE = 200
+EVICTIONS_PER_YIELD = 200
 LOSS_REPORTED = "\n"  # key prefix in `Function.event_positions`; never part of an event name
 
 
@@ -84,34 +84,36 @@ def make_room(state: State, name: str, payload_bytes: int) -> Steps[Rejected | N
     count = 0
     while True:
         if not _fits_name(state, name, size):
-            if _must_stay(state, table.by_name[name], oldest_job):
+            if _is_protected(state, table.by_name[name], oldest_job):
                 return Rejected.BACKLOG_FULL
             _drop_first(state, table.by_name[name])
         elif _fits_tenant(state, tenant, size):
             return None
-        elif (row := table.next_spare(tenant)) is None:
+        elif (row := table.next_evictable(tenant)) is None:
             return Rejected.BACKLOGS_FULL
-        elif _must_stay(state, row, oldest_job):
-            _hold(state, row)
+        elif _is_protected(state, row, oldest_job):
+            _defer_eviction(state, row)
         else:
             _drop_first(state, row)
         count += 1
-        if count % DROPPED_AT_ONCE == 0:
+        if count % EVICTIONS_PER_YIELD == 0:
             yield
 
 
-def _must_stay(state: State, row: Backlog, oldest_job: Callable[[], int | None]) -> bool:
+def _is_protected(state: State, row: Backlog, oldest_job: Callable[[], int | None]) -> bool:
     first = row.events[0]
     if slow_reader(state, row):
         return True
     if first.expires_ms <= state.now_ms or first.number <= row.read:
         return False
-    return is_asked_for(state, row.name) and (oldest_job() or first.before_job) < first.before_job
+    return (
+        is_topic_awaited(state, row.name) and (oldest_job() or first.before_job) < first.before_job
+    )
 
 
-def is_asked_for(state: State, name: str) -> bool:
+def is_topic_awaited(state: State, name: str) -> bool:
     """Return whether a function of the tenant has ever waited for an event of this topic."""
-    return state.tables[AskedTopics].has(name, tenant_of(state, name))
+    return state.tables[AwaitedTopics].has(name, tenant_of(state, name))
 
 
 def slow_reader(state: State, row: Backlog) -> int:
@@ -127,7 +129,7 @@ def slow_reader(state: State, row: Backlog) -> int:
     return 0
 
 
-def _hold(state: State, row: Backlog) -> None:
+def _defer_eviction(state: State, row: Backlog) -> None:
     state.tables[Backlogs].unindex(row)
     row.is_held = True
     _store(state, row)
@@ -155,7 +157,7 @@ def _store(state: State, row: Backlog) -> None:
     if row.is_overdue:
         due_ms = now_ms + min(max(now_ms - due_ms, RECHECK_MIN_MS), RECHECK_MAX_MS)
     if row.is_held:
-        due_ms = min(due_ms, now_ms + HOLD_MS)
+        due_ms = min(due_ms, now_ms + EVICTION_RETRY_MS)
     if not row.check_ms or due_ms < row.check_ms:
         row.check_ms = due_ms
         state.timers.expire_key(PREFIX + row.name, due_ms)
@@ -165,7 +167,7 @@ def _store(state: State, row: Backlog) -> None:
 # -- keeping and reading ---------------------------------------------------------------------------
 
 
-def keep(state: State, event: PastEvent) -> None:
+def append_event(state: State, event: PastEvent) -> None:
     """Append an event to its backlog. The caller must have made room for it."""
     table = state.tables[Backlogs]
     row = table.by_name.get(event.name)
@@ -178,7 +180,7 @@ def keep(state: State, event: PastEvent) -> None:
     _store(state, row)
 
 
-def check(state: State, name: str, due_ms: int, effects: Effects) -> None:
+def expire_events(state: State, name: str, due_ms: int, effects: Effects) -> None:
     """Drop the stored events of this name whose ttl has passed and that are older than every live
     job. This is a timer handler."""
     table = state.tables[Backlogs]
@@ -190,13 +192,13 @@ def check(state: State, name: str, due_ms: int, effects: Effects) -> None:
     if table.oldest_job is None or table.oldest_job[0] != firing:
         table.oldest_job = firing, state.tables.jobs.oldest_id() or state.next_job_id
     table.unindex(row)
-    gone = 0
+    expired = 0
     for event in row.events:
         if event.expires_ms > state.now_ms or event.before_job > table.oldest_job[1]:
             break
-        gone += 1
+        expired += 1
         row.size -= event.size
-    del row.events[:gone]
+    del row.events[:expired]
     row.check_ms, row.is_held = 0, False
     _store(state, row)
 
@@ -204,7 +206,7 @@ def check(state: State, name: str, due_ms: int, effects: Effects) -> None:
 def note_wait(state: State, wait: Wait) -> None:
     """Protect events of the topics of this wait from eviction from now on."""
     for name in wait.events:
-        state.tables[AskedTopics].add(name, tenant_of(state, name))
+        state.tables[AwaitedTopics].add(name, tenant_of(state, name))
 
 
 def note_read(state: State, job_id: int, name: str, number: int) -> None:
@@ -245,14 +247,14 @@ def report_loss(state: State, function: Function, wait: Wait) -> bool:
     return False
 
 
-def take_over(state: State) -> None:
+def migrate_past_events(state: State) -> None:
     """Move the events of `PastEvents` into backlogs when the cluster reaches feature level 12."""
-    past = state.tables[PastEvents]
-    for event in past.take_all():
-        keep(state, event)
+    past_events = state.tables[PastEvents]
+    for event in past_events.take_all():
+        append_event(state, event)
     for job_id, function in sorted(state.tables.functions.by_job.items()):
         for wait in function.waits:
             note_wait(state, wait)
         for name, number in (function.event_positions or {}).items():
-            state.tables[AskedTopics].add(name, tenant_of(state, name))
+            state.tables[AwaitedTopics].add(name, tenant_of(state, name))
             note_read(state, job_id, name, number)

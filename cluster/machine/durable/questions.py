@@ -99,7 +99,7 @@ class Questions(Rows[int, Question]):
         super().__init__()
         self.open: SortedDict = SortedDict()  # id -> Question
         self.ended: dict[int, Question] = {}
-        self.of_queue: dict[str, SortedList] = {}  # ids of open questions
+        self.by_queue: dict[str, SortedList] = {}  # ids of open questions
         self.to_notify = SortedList()  # (notification time, id)
 
     def __len__(self) -> int:
@@ -117,30 +117,30 @@ class Questions(Rows[int, Question]):
         if queues is None:
             ids = self.open.irange(after, inclusive=(False, True))
         else:
-            known = [self.of_queue[queue] for queue in queues if queue in self.of_queue]
-            ids = merge(*(each.irange(after, inclusive=(False, True)) for each in known))
+            id_lists = [self.by_queue[queue] for queue in queues if queue in self.by_queue]
+            ids = merge(*(each.irange(after, inclusive=(False, True)) for each in id_lists))
         return [self.open[question_id] for question_id in islice(ids, limit)]
 
     def put(self, row: Question) -> None:
-        self._forget(row.id)
+        self._remove_open(row.id)
         if row.end:
             self.ended[row.id] = row
             if len(self.ended) > ENDED_MAX:
                 del self.ended[next(iter(self.ended))]
             return
         self.open[row.id] = row
-        self.of_queue.setdefault(row.queue, SortedList()).add(row.id)
+        self.by_queue.setdefault(row.queue, SortedList()).add(row.id)
         if row.notify_ms:
             self.to_notify.add((row.notify_ms, row.id))
 
-    def _forget(self, question_id: int) -> None:
+    def _remove_open(self, question_id: int) -> None:
         row = self.open.pop(question_id, None)
         if row is None:
             return
-        ids = self.of_queue[row.queue]
+        ids = self.by_queue[row.queue]
         ids.remove(question_id)
         if not ids:
-            del self.of_queue[row.queue]
+            del self.by_queue[row.queue]
         if row.notify_ms:
             self.to_notify.remove((row.notify_ms, row.id))
 
@@ -156,22 +156,22 @@ class Questions(Rows[int, Question]):
 
     def set_back(self, shift: Shift) -> None:
         for row in [*self.rows()]:
-            moved = replace(
+            corrected = replace(
                 row, asked_ms=shift.correct_past(row.asked_ms),
-                due_ms=shift.due(row.due_ms, row.asked_ms),
-                notify_ms=shift.due(row.notify_ms, shift.from_ms),
+                due_ms=shift.correct_due(row.due_ms, row.asked_ms),
+                notify_ms=shift.correct_due(row.notify_ms, shift.from_ms),
                 ended_ms=shift.correct_past(row.ended_ms),
             )  # fmt: skip
-            if moved.end:
-                self.ended[row.id] = moved
+            if corrected.end:
+                self.ended[row.id] = corrected
             else:
-                self.put(moved)
+                self.put(corrected)
 
     def check(self) -> None:
         rows = list(self.open.values())
         assert not any(row.end for row in rows), "an ended question is listed as open"
         assert list(self.to_notify) == sorted((r.notify_ms, r.id) for r in rows if r.notify_ms)
-        assert sum(map(len, self.of_queue.values())) == len(rows), "the queue index is wrong"
+        assert sum(map(len, self.by_queue.values())) == len(rows), "the queue index is wrong"
         assert len(self.ended) <= ENDED_MAX, "too many ended questions are remembered"
 
 

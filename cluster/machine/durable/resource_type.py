@@ -11,16 +11,16 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.durable.table import Functions, PastEvents
-from cluster.machine.durable.unconsumed_event_backlogs import AskedTopics, Backlogs
+from cluster.machine.durable.unconsumed_event_backlogs import AwaitedTopics, Backlogs
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a tenant's stored events. Its functions are deleted with their jobs."""
-    state.tables[AskedTopics].drop(tenant)
+    state.tables[AwaitedTopics].drop(tenant)
     for events in (state.tables[PastEvents], state.tables[Backlogs]):
         for name in [name for name in events.by_name if name.startswith(f"{tenant}.")]:
             events.drop(name)
@@ -30,11 +30,11 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 RESOURCE_TYPE = ResourceType(
     name="function",
     level=LEVEL_10,
-    later={LEVEL_12: (Backlogs, AskedTopics)},
-    tables=(Functions, PastEvents, Callers, Backlogs, AskedTopics),
+    later={LEVEL_12: (Backlogs, AwaitedTopics)},
+    tables=(Functions, PastEvents, Callers, Backlogs, AwaitedTopics),
     commands=(AdvanceFunctions,),
     reducers=("durable.step_and_wait_reducers",),
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={
         Rejected.JOB_OVER: ("conflict", "a job that this request refers to has already finished"),
         Rejected.TOO_MANY: ("conflict", "the function has too many steps and waits"),

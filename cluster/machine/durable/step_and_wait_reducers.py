@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.base.yielding_generators import Steps, run_to_end
 from cluster.machine.command_results import DONE, PerJob, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.child_calls import call, cancel_calls, close
@@ -24,8 +24,8 @@ from cluster.machine.durable.questions import (
 )
 from cluster.machine.durable.step_journal import (
     ANSWER,
-    OWN,
     RECEIVED,
+    SELF_SAVED_KINDS,
     AdvanceFunctions,
     Await,
     Begin,
@@ -41,16 +41,16 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.durable.steps_kept_on_retry import begin
+from cluster.machine.durable.steps_kept_on_retry import seed_journal
 from cluster.machine.durable.table import Functions
 from cluster.machine.durable.wakeups import end_wait, functions, next_event, take_event
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
-from cluster.machine.jobs.ending.failed_attempts import cancelled_for, suspend_attempt
+from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, suspend_attempt
 from cluster.machine.mailboxes import delivery
-from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from quorate.wire.durable import JOB_BYTES_MAX, STEPS_MAX, UNCLAIMED_EVENT
@@ -59,14 +59,14 @@ from quorate.wire.durable import JOB_BYTES_MAX, STEPS_MAX, UNCLAIMED_EVENT
 # event back. No event name contains this character.
 UNCLAIMED = "\t"
 
-MOVES_PER_STEP = 500
+MOVES_PER_YIELD = 500
 
 
 def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
     """Mark the event in journal record `number` as unconsumed, because the function cancelled the
     wait that received it. A restart (continue-as-new) then carries the event over."""
     record = row.records[number - 1] if number <= len(row.records) else None
-    if record is None or record.kind != RECEIVED or record.event.startswith(MAILBOX):
+    if record is None or record.kind != RECEIVED or record.event.startswith(TOPIC_PREFIX):
         return Rejected.NOT_READY
     row.event_positions = {**(row.event_positions or {}), f"{UNCLAIMED}{number}": attempt}
     return 0
@@ -80,30 +80,36 @@ def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
     of earlier attempts are ignored, because a replay may have taken another path.
     """
     positions = row.event_positions or {}
-    noted = {int(key[1:]): by for key, by in positions.items() if key.startswith(UNCLAIMED)}
-    if not noted:
+    attempt_by_record = {
+        int(key[1:]): noting_attempt
+        for key, noting_attempt in positions.items()
+        if key.startswith(UNCLAIMED)
+    }
+    if not attempt_by_record:
         return ()
     row.event_positions = {
         key: value for key, value in positions.items() if not key.startswith(UNCLAIMED)
     }
-    records = (each for n, each in enumerate(row.records, 1) if noted.get(n) == attempt)
+    records = (each for n, each in enumerate(row.records, 1) if attempt_by_record.get(n) == attempt)
     return tuple(
         replace(record, name=json.encode((UNCLAIMED_EVENT, number)), began=0)
         for number, record in enumerate(records, 1)
     )
 
 
-def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effects) -> None:
+def continue_as_new(
+    state: State, job: Job, row: Function, payload: bytes, effects: Effects
+) -> None:
     """Restart the function with a new payload and an empty journal (continue-as-new), which bounds
     its size. Open calls are cancelled, and completed calls will never be undone, even if the
     function fails later."""
     table = functions(state)
-    at_once(cancel_calls(state, job.id, "began again without it", effects))
+    run_to_end(cancel_calls(state, job.id, "began again without it", effects))
     state.tables.callers.forget_calls(job.id)
     table.by_job[job.id] = row
     table.close_all(job.id)
     table.put_records(row, _take_unclaimed(row, job.attempt))
-    delivery.begin_again(state, job)
+    delivery.reset_for_restart(state, job)
     row.restarts, row.away = row.restarts + 1, 0
     job.payload, job.failures = payload, 0
     suspend_attempt(state, job, state.now_ms, effects)
@@ -159,13 +165,13 @@ def advance(state: State, command: AdvanceFunctions, effects: Effects) -> Steps[
     too. Otherwise a command that is repeated after a lost response could not tell which moves were
     applied."""
     codes, refused = list[int](), set[int]()
-    for start in range(0, len(command.moves), MOVES_PER_STEP):
+    for start in range(0, len(command.moves), MOVES_PER_YIELD):
         if start:
             yield
-        for move in command.moves[start : start + MOVES_PER_STEP]:
+        for move in command.moves[start : start + MOVES_PER_YIELD]:
             if isinstance(move, Begin):
-                begin(state, move.records)
-            elif code := _advance(state, command.worker_id, move, refused, effects):
+                seed_journal(state, move.records)
+            elif code := _apply_move(state, command.worker_id, move, refused, effects):
                 refused.add(move.job_id)
                 codes.append(int(code))
                 continue
@@ -173,7 +179,7 @@ def advance(state: State, command: AdvanceFunctions, effects: Effects) -> Steps[
     return PerJob(codes)
 
 
-def _advance(
+def _apply_move(
     state: State,
     worker_id: int,
     move: JournalOperation,
@@ -219,8 +225,8 @@ def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -
         if wait is None:
             return Rejected.NOT_READY
         table.close(row, wait)
-    elif fault := _check_limits(table, row, size, state.level):
-        return fault
+    elif rejection := _check_limits(table, row, size, state.level):
+        return rejection
     table.add(row, record, size)
     return 0
 
@@ -231,7 +237,7 @@ def _apply_control_move(
 ) -> Rejected | int:  # fmt: skip
     table = functions(state)
     if isinstance(move, Leave):
-        if sum(record.kind not in OWN for record in row.records) != move.known:
+        if sum(record.kind not in SELF_SAVED_KINDS for record in row.records) != move.known:
             return Rejected.NOT_READY
         if row.job_id in table.by_job:
             row.away, row.left_ms = job.attempt, state.now_ms
@@ -239,29 +245,31 @@ def _apply_control_move(
         suspend_attempt(state, job, move.run_at_ms, effects)
         return 0
     if isinstance(move, Await):
-        return _wait(state, job, row, move, effects)
+        return _open_wait(state, job, row, move, effects)
     if isinstance(move, Close):
         if (wait := row.wait(move.wait)) is not None:
             close(state, row, wait, effects)
         return 0
     if isinstance(move, Renew):
-        if (reason := cancelled_for(state, job)) is not None:  # Renewing would lose it.
+        if (reason := cancellation_reason(state, job)) is not None:  # Renewing would lose it.
             cancel_one(state, job, reason, effects)
             record_stopped(state, job.id, job.attempt, 0)
             return 0
-        renew(state, job, row, move.payload, effects)
+        continue_as_new(state, job, row, move.payload, effects)
         return 0
-    if fault := _check_limits(table, row, move.wait.size, state.level):
-        return fault
+    if rejection := _check_limits(table, row, move.wait.size, state.level):
+        return rejection
     return call(state, job, row, move, effects)
 
 
-def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) -> Rejected | int:
-    table, asked = functions(state), move.question
-    weight = 0 if asked is None else asked.size
+def _open_wait(
+    state: State, job: Job, row: Function, move: Await, effects: Effects
+) -> Rejected | int:
+    table, question = functions(state), move.question
+    weight = 0 if question is None else question.size
     wait = replace(move.wait, opened_ms=state.now_ms, weight=weight)
-    if fault := _check_limits(table, row, wait.size, state.level):
-        return fault
+    if rejection := _check_limits(table, row, wait.size, state.level):
+        return rejection
     if delivery.is_receive(wait) and state.level >= LEVEL_12:
         table.open(row, wait)
         delivery.receive(state, row, wait, effects)
@@ -270,7 +278,7 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
         retention.note_wait(state, wait)
         if retention.report_loss(state, row, wait):
             return Rejected.EVENTS_LOST
-    table.open(row, wait if asked is None else ask(state, job, wait, asked))
+    table.open(row, wait if question is None else ask(state, job, wait, question))
     _deliver_past_event(state, row, row.waits[-1], effects)
     return 0
 

@@ -19,16 +19,30 @@ from cluster.schedule_timing_types import Count, Id, Ms
 from quorate.wire.durable import CANCELLATION_NAME
 
 # Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. RECEIVED: `event`
-# arrived. MISSED: a wait timed out. ENDED: the awaited job completed. BROKEN: the awaited job ended
-# without completing. ANSWER: a question was answered by the person named in `event`. SILENCE: a
-# question timed out.
-COMPLETED, FAILED, TRIED, SLEPT, RECEIVED, MISSED, ENDED, BROKEN, ANSWER, SILENCE = range(10)
+# arrived. WAIT_TIMED_OUT: a wait timed out. ENDED: the awaited job completed. JOB_UNSUCCESSFUL: the
+# awaited job ended without completing. ANSWER: a question was answered by the person named in
+# `event`.
+# QUESTION_TIMED_OUT: a question timed out.
+(
+    COMPLETED,
+    FAILED,
+    TRIED,
+    SLEPT,
+    RECEIVED,
+    WAIT_TIMED_OUT,
+    ENDED,
+    JOB_UNSUCCESSFUL,
+    ANSWER,
+    QUESTION_TIMED_OUT,
+) = range(10)
 # From feature level 12 on; see `cleanup_on_cancel.py`. CLEAN_UP: the function has steps to run when
 # it is cancelled. CANCELLED: it was cancelled, for the reason in `value`; if its total timeout was
 # the cause, `event_number` is that timeout in milliseconds.
 CLEAN_UP, CANCELLED = 20, 21
 # The kinds of records that the function itself saves.
-OWN = frozenset({COMPLETED, FAILED, TRIED, SLEPT, MISSED, SILENCE, CLEAN_UP})
+SELF_SAVED_KINDS = frozenset(
+    {COMPLETED, FAILED, TRIED, SLEPT, WAIT_TIMED_OUT, QUESTION_TIMED_OUT, CLEAN_UP}
+)
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts

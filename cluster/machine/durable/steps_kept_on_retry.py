@@ -11,21 +11,21 @@ from msgspec.structs import replace
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import (
-    BROKEN,
     CANCELLED,
     COMPLETED,
     ENDED,
     FAILED,
+    JOB_UNSUCCESSFUL,
     TRIED,
     Function,
     Record,
 )
-from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.mailboxes.table import TOPIC_PREFIX
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
-AGAIN = (TRIED, FAILED, BROKEN)
+FAILURE_KINDS = (TRIED, FAILED, JOB_UNSUCCESSFUL)
 # What a retry does with a failed step that other steps have followed. Those steps may have
 # compensated for earlier ones, and the cluster cannot tell.
 REFUSE, REPEAT, KEEP = range(3)
@@ -47,8 +47,8 @@ def has_begun(state: State, job_id: int) -> bool:
 
 def records_before_last_step(row: Function) -> int:
     """Return how many records had been saved when the last completed step or call began."""
-    done = (each for each in row.records if each.kind in (COMPLETED, ENDED))
-    return max((each.began for each in done if not _is_undone(each)), default=0)
+    completed = (each for each in row.records if each.kind in (COMPLETED, ENDED))
+    return max((each.began for each in completed if not _is_undone(each)), default=0)
 
 
 def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
@@ -74,7 +74,9 @@ def why_not_retryable(state: State, job_id: int, failed_steps: int = REFUSE) -> 
     for record in row.records[: records_before_last_step(row)]:
         if repeats_calls and _is_undone(record):
             return Rejected.STEPS_FOLLOWED
-        if _is_repaired(record) or (record.kind in (FAILED, BROKEN) and failed_steps != KEEP):
+        if _is_repaired(record) or (
+            record.kind in (FAILED, JOB_UNSUCCESSFUL) and failed_steps != KEEP
+        ):
             return Rejected.STEPS_FOLLOWED
     return None
 
@@ -90,42 +92,43 @@ def _is_undone(record: Record) -> bool:
 def trim_for_retry(
     state: State,
     job_id: int,
-    first: int | None = None,
+    keep_count: int | None = None,
     *,
-    forgets: bool = False,
+    drop_all: bool = False,
     failed_steps: int = REPEAT,
 ) -> bool:
     """Trim a function's records for a retry. Return whether the job has a function.
 
-    With `first`, keep that many records. Otherwise keep all records except failures, or none if
-    `forgets` is true. With KEEP, failures that other steps have followed stay too. Calls that were
-    undone stay only together with a cancellation.
+    With `keep_count`, keep that many records. Otherwise keep all records except failures, or none
+    if `drop_all` is true. With KEEP, failures that other steps have followed stay too. Calls that
+    were undone stay only together with a cancellation.
     """
     table = state.tables.functions
     row = table.find(job_id)
     if row is None:
         return False
     table.close_all(job_id)
-    if forgets:
+    if drop_all:
         state.tables.callers.forget_failed(job_id)
-    if first is not None:  # Earlier failures stay: they decided the function's path.
-        kept = [n < first and each.kind != TRIED for n, each in enumerate(row.records)]
+    if keep_count is not None:  # Earlier failures stay: they decided the function's path.
+        keep_mask = [n < keep_count and each.kind != TRIED for n, each in enumerate(row.records)]
     else:
-        handled = records_before_last_step(row) if failed_steps == KEEP else 0
-        kept = [
-            not forgets and (each.kind not in AGAIN or (n < handled and each.kind != TRIED))
+        handled_records = records_before_last_step(row) if failed_steps == KEEP else 0
+        keep_mask = [
+            not drop_all
+            and (each.kind not in FAILURE_KINDS or (n < handled_records and each.kind != TRIED))
             for n, each in enumerate(row.records)
         ]
-    if not any(each.kind == CANCELLED for each in compress(row.records, kept)):
-        kept = [kept[n] and not _is_undone(each) for n, each in enumerate(row.records)]
-    row.event_positions = _rewound_positions(row, kept)
-    state.tables.mailboxes.rewind(job_id, row.records, kept)
-    table.put_records(row, _filter_records(row.records, kept))
+    if not any(each.kind == CANCELLED for each in compress(row.records, keep_mask)):
+        keep_mask = [keep_mask[n] and not _is_undone(each) for n, each in enumerate(row.records)]
+    row.event_positions = _rewound_positions(row, keep_mask)
+    state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
+    table.put_records(row, _filter_records(row.records, keep_mask))
     row.restarts, row.away = row.restarts + 1, 0
     return True
 
 
-def begin(state: State, records: tuple[Record, ...]) -> None:
+def seed_journal(state: State, records: tuple[Record, ...]) -> None:
     """Start the step journal of the job that was just submitted with records copied from another
     job. Do nothing if the submission found an existing job."""
     submitted, table = state.submitted, state.tables.functions
@@ -138,20 +141,20 @@ def begin(state: State, records: tuple[Record, ...]) -> None:
         trim_for_retry(state, job.id, len(records))
 
 
-def _filter_records(records: Sequence[Record], kept: Sequence[bool]) -> tuple[Record, ...]:
+def _filter_records(records: Sequence[Record], keep_mask: Sequence[bool]) -> tuple[Record, ...]:
     """Return the kept records, with `began` adjusted to count only kept records."""
-    before = [*accumulate(kept, initial=0)]
+    kept_before = [*accumulate(keep_mask, initial=0)]
     return tuple(
-        replace(each, began=before[min(each.began, len(records))])
-        for each, is_kept in zip(records, kept, strict=True)
+        replace(record, began=kept_before[min(record.began, len(records))])
+        for record, is_kept in zip(records, keep_mask, strict=True)
         if is_kept
     )
 
 
-def _rewound_positions(row: Function, kept: Sequence[bool]) -> dict[str, int] | None:
+def _rewound_positions(row: Function, keep_mask: Sequence[bool]) -> dict[str, int] | None:
     """Rewind the function's event positions, so that events in dropped records arrive again."""
     positions = dict(row.event_positions or {})
-    for each, is_kept in zip(row.records, kept, strict=True):
-        if each.event and not is_kept and not each.event.startswith(MAILBOX):
-            positions[each.event] = min(positions.get(each.event, 0), each.event_number - 1)
+    for record, is_kept in zip(row.records, keep_mask, strict=True):
+        if record.event and not is_kept and not record.event.startswith(TOPIC_PREFIX):
+            positions[record.event] = min(positions.get(record.event, 0), record.event_number - 1)
     return positions or None

@@ -15,13 +15,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.step_journal import (
     LARGE_VALUE_BYTES,
-    OWN,
     ROW_BYTES,
+    SELF_SAVED_KINDS,
     SLEPT,
     Function,
     Record,
@@ -38,9 +38,9 @@ BYTES_MAX = 1 << 30
 LARGE_BYTES_MAX = 64 << 30
 # A tenant may use this multiple of the space that is still free. A single tenant can thus fill four
 # fifths, and later tenants always find some room.
-SHARE = 4
+FREE_SPACE_FACTOR = 4
 PREFIX = "p:"  # marks past events among the expiry timer keys
-OF_NAME_MAX = 1_000  # events kept per name
+EVENTS_PER_NAME_MAX = 1_000  # events kept per name
 EVENT_BYTES_MAX = 64 << 20  # all kept events together
 
 
@@ -59,13 +59,13 @@ class Functions:
         # int, because a dict would take more memory than the rest of the function.
         self._waiting: dict[str, int | dict[int, None]] = {}
         self.size_bytes = 0
-        self.bytes_of = Counter[str]()  # by tenant
-        self.large = Usage()  # the part of those bytes that is in large values
-        # Hints for the node's step store, which resets them. They are not replicated state. `fresh`
-        # maps each job with new large values to the index of its first such record. The counters
-        # are the bytes of those values, and the bytes of deleted values.
-        self.fresh: dict[int, int] = {}
-        self.fresh_bytes = self.freed_bytes = 0
+        self.bytes_by_tenant = Counter[str]()  # by tenant
+        self.large_usage = Usage()  # the part of those bytes that is in large values
+        # Hints for the node's step store, which resets them. They are not replicated state.
+        # `new_large_values` maps each job with new large values to the index of its first such
+        # record. The counters are the bytes of those values, and the bytes of deleted values.
+        self.new_large_values: dict[int, int] = {}
+        self.new_large_bytes = self.freed_bytes = 0
         self._tenants: dict[str, str] = {}  # interned tenant names
         self.questions = Questions()  # shared with `Tables`; a question ends with its wait
 
@@ -73,7 +73,7 @@ class Functions:
         return len(self.by_job)
 
     def records(self) -> Iterator[list[Function]]:
-        return lists_by_weight(self.by_job.values(), _weight)
+        return chunks_by_weight(self.by_job.values(), _weight)
 
     def load(self, record: list[Function]) -> None:
         for row in record:
@@ -94,24 +94,24 @@ class Functions:
 
     def _count(self, row: Function, size: int) -> None:
         self.size_bytes += size
-        left = self.bytes_of[row.tenant] = self.bytes_of[row.tenant] + size
-        if not left:
-            del self.bytes_of[row.tenant]
+        tenant_bytes = self.bytes_by_tenant[row.tenant] = self.bytes_by_tenant[row.tenant] + size
+        if not tenant_bytes:
+            del self.bytes_by_tenant[row.tenant]
 
     def _grow(self, row: Function, size: int) -> None:
         row.size += size
         self._count(row, size)
 
-    def _add_large(self, row: Function, size: int, place: int = 0) -> None:
+    def _add_large(self, row: Function, size: int, record_index: int = 0) -> None:
         if size:
-            self.large.add(row.tenant, size)
-            self.fresh.setdefault(row.job_id, place)
-            self.fresh_bytes += size
+            self.large_usage.add(row.tenant, size)
+            self.new_large_values.setdefault(row.job_id, record_index)
+            self.new_large_bytes += size
 
     def _remove_large(self, row: Function) -> None:
-        if self.large.total and (size := _large_bytes(row.records)):
-            self.large.add(row.tenant, -size)
-            self.fresh.pop(row.job_id, None)
+        if self.large_usage.total and (size := _large_bytes(row.records)):
+            self.large_usage.add(row.tenant, -size)
+            self.new_large_values.pop(row.job_id, None)
             self.freed_bytes += size
 
     def has_room(self, row: Function, size: int, level: int) -> bool:
@@ -119,15 +119,15 @@ class Functions:
         total = self.size_bytes + size
         if BYTES_MAX >= 2 * total <= LARGE_BYTES_MAX:
             return True  # Every share fits while half of the room is free.
-        own = self.bytes_of[row.tenant] + size
-        if level < LEVEL_12 or not self.large.total:
-            return _fits(row, own, total, BYTES_MAX)
-        own_large, large = self.large.by_owner.get(row.tenant, 0), self.large.total
-        return _fits(row, own - own_large, total - large, BYTES_MAX) and _fits(
-            row, own_large + size, large + size, LARGE_BYTES_MAX
+        tenant_bytes = self.bytes_by_tenant[row.tenant] + size
+        if level < LEVEL_12 or not self.large_usage.total:
+            return _fits(row, tenant_bytes, total, BYTES_MAX)
+        tenant_large, large = self.large_usage.by_owner.get(row.tenant, 0), self.large_usage.total
+        return _fits(row, tenant_bytes - tenant_large, total - large, BYTES_MAX) and _fits(
+            row, tenant_large + size, large + size, LARGE_BYTES_MAX
         )
 
-    def was_moved_by(self, job_id: int, attempt: int) -> bool:
+    def was_advanced_by(self, job_id: int, attempt: int) -> bool:
         """Return whether this attempt has made any move."""
         row = self.by_job.get(job_id)
         return row is not None and row.attempt == attempt
@@ -144,7 +144,7 @@ class Functions:
         size = size or record.size
         row.size += size  # This is `_grow` for a positive size, without its two calls.
         self.size_bytes += size
-        self.bytes_of[row.tenant] += size
+        self.bytes_by_tenant[row.tenant] += size
         if (length := len(record.value)) >= LARGE_VALUE_BYTES:
             self._add_large(row, length, len(row.records) - 1)
 
@@ -175,8 +175,8 @@ class Functions:
         self._grow(row, -wait.size)
         if wait.question:
             self.questions.end(wait.question)
-        others = {event for each in row.waits for event in each.events}
-        for event in {*wait.events} - others:
+        still_awaited = {event for each in row.waits for event in each.events}
+        for event in {*wait.events} - still_awaited:
             jobs = self._waiting[event]
             if isinstance(jobs, dict):
                 del jobs[row.job_id]
@@ -205,11 +205,11 @@ class Functions:
         for record in reversed(row.records if row is not None else ()):
             if record.at_ms < since_ms:
                 return False
-            if record.kind not in OWN:
+            if record.kind not in SELF_SAVED_KINDS:
                 return True
         return False
 
-    def is_away(self, job_id: int, attempt: int) -> bool:
+    def is_suspended(self, job_id: int, attempt: int) -> bool:
         """Return whether this attempt has suspended and freed its worker."""
         row = self.by_job.get(job_id)
         return row is not None and row.away == attempt > 0
@@ -220,7 +220,7 @@ class Functions:
             self.put_records(row, tuple(_set_back(each, shift) for each in row.records))
             row.waits = tuple(
                 replace(
-                    each, due_ms=shift.due(each.due_ms, each.opened_ms),
+                    each, due_ms=shift.correct_due(each.due_ms, each.opened_ms),
                     opened_ms=shift.correct_past(each.opened_ms),
                 )
                 for each in row.waits
@@ -232,30 +232,32 @@ class Functions:
             size = sum([each.size for each in row.records]) + sum([each.size for each in row.waits])
             assert row.size == size, f"function {row.job_id} has a wrong size"
             sizes[row.tenant] += row.size
-        assert sizes == self.bytes_of, "the step bytes per tenant are wrong"
+        assert sizes == self.bytes_by_tenant, "the step bytes per tenant are wrong"
         assert sizes.total() == self.size_bytes, "the total of step bytes is wrong"
         large = Usage()
         for row in self.by_job.values():
             large.add(row.tenant, _large_bytes(row.records))
-        assert large.by_owner == self.large.by_owner, "the bytes of large values are wrong"
+        assert large.by_owner == self.large_usage.by_owner, "the bytes of large values are wrong"
         waiting: dict[str, dict[int, None]] = {}
         for job_id, row in self.by_job.items():
             assert row.job_id == job_id, f"function {job_id} is stored under a wrong id"
             for event in (event for wait in row.waits for event in wait.events):
                 waiting.setdefault(event, {})[job_id] = None
-        known = {
+        indexed = {
             event: jobs if isinstance(jobs, dict) else {jobs: None}
             for event, jobs in self._waiting.items()
         }
-        assert waiting == known, "the index of waiting functions is wrong"
-        asked = [wait.question for row in self.by_job.values() for wait in row.waits]
-        assert {*filter(None, asked)} == {*self.questions.open}, "open questions and waits differ"
+        assert waiting == indexed, "the index of waiting functions is wrong"
+        question_ids = [wait.question for row in self.by_job.values() for wait in row.waits]
+        assert {*filter(None, question_ids)} == {*self.questions.open}, (
+            "open questions and waits differ"
+        )
 
 
-def _fits(row: Function, own: int, total: int, limit: int) -> bool:
+def _fits(row: Function, tenant_bytes: int, total: int, limit: int) -> bool:
     """Return whether the usage is within the tenant's share. The last eighth of the limit is
     reserved for functions that already have records, because they free space when they finish."""
-    return own <= SHARE * ((limit if row.records else limit // 8 * 7) - total)
+    return tenant_bytes <= FREE_SPACE_FACTOR * ((limit if row.records else limit // 8 * 7) - total)
 
 
 def _large_bytes(records: Sequence[Record]) -> int:
@@ -265,7 +267,7 @@ def _large_bytes(records: Sequence[Record]) -> int:
 def _set_back(record: Record, shift: Shift) -> Record:
     at_ms = shift.correct_past(record.at_ms)
     if record.kind == SLEPT:  # The sleep may not have ended yet.
-        at_ms = shift.due(record.at_ms, record.at_ms - record.took_ms)
+        at_ms = shift.correct_due(record.at_ms, record.at_ms - record.took_ms)
     return replace(record, at_ms=at_ms)
 
 
@@ -308,48 +310,50 @@ class PastEvents:
 
     def __init__(self) -> None:
         self.by_name: dict[str, deque[PastEvent]] = {}
-        self.last = 0
-        self._all = OrderedDict[int, PastEvent]()  # by number, the oldest first
+        self.last_number = 0
+        self._by_number = OrderedDict[int, PastEvent]()  # by number, the oldest first
         self._bytes = 0
 
     def __len__(self) -> int:
-        return self.last  # The last sequence number must always be stored.
+        return self.last_number  # The last sequence number must always be stored.
 
     def records(self) -> Iterator[EventColumns]:
-        if not self._all:
-            yield EventColumns(self.last, [])
-        for some in lists_by_weight(self._all.values(), lambda part: sum([e.size for e in part])):
-            yield EventColumns(self.last, some)
+        if not self._by_number:
+            yield EventColumns(self.last_number, [])
+        for chunk in chunks_by_weight(
+            self._by_number.values(), lambda part: sum([e.size for e in part])
+        ):
+            yield EventColumns(self.last_number, chunk)
 
     def load(self, columns: EventColumns) -> None:
-        self.last = columns.last
+        self.last_number = columns.last
         for event in columns.events:
             self._add(event)
 
     def expiries(self) -> Iterator[tuple[str, int]]:
-        return ((PREFIX + event.name, event.expires_ms) for event in self._all.values())
+        return ((PREFIX + event.name, event.expires_ms) for event in self._by_number.values())
 
     def next_number(self) -> int:
-        self.last += 1
-        return self.last
+        self.last_number += 1
+        return self.last_number
 
     def put(self, event: PastEvent) -> None:
         """Store an event. At a limit, evict the oldest events: first of its name, then of all."""
         self._add(event)
-        if len(self.by_name[event.name]) > OF_NAME_MAX:
+        if len(self.by_name[event.name]) > EVENTS_PER_NAME_MAX:
             self._drop_first(event.name)
         while self._bytes > EVENT_BYTES_MAX:
-            self._drop_first(next(iter(self._all.values())).name)
+            self._drop_first(next(iter(self._by_number.values())).name)
 
     def _add(self, event: PastEvent) -> None:
         self.by_name.setdefault(event.name, deque()).append(event)
-        self._all[event.number] = event
+        self._by_number[event.number] = event
         self._bytes += event.size
 
     def _drop_first(self, name: str) -> None:
         events = self.by_name[name]
         event = events.popleft()
-        del self._all[event.number]
+        del self._by_number[event.number]
         self._bytes -= event.size
         if not events:
             del self.by_name[name]
@@ -357,8 +361,8 @@ class PastEvents:
     def expire(self, name: str, by_ms: int) -> None:
         """Drop the last expired event of this name and all before it. Their ttls may differ."""
         events = self.by_name.get(name, ())
-        gone = max((n for n, e in enumerate(events, 1) if e.expires_ms <= by_ms), default=0)
-        for _ in range(gone):
+        expired = max((n for n, e in enumerate(events, 1) if e.expires_ms <= by_ms), default=0)
+        for _ in range(expired):
             self._drop_first(name)
 
     def after(self, name: str, number: int, job_id: int) -> PastEvent | None:
@@ -370,9 +374,9 @@ class PastEvents:
 
     def take_all(self) -> list[PastEvent]:
         """Remove all events and return them, the oldest first."""
-        events, self._bytes = [*self._all.values()], 0
+        events, self._bytes = [*self._by_number.values()], 0
         self.by_name.clear()
-        self._all.clear()
+        self._by_number.clear()
         return events
 
     def drop(self, name: str) -> None:
@@ -381,13 +385,13 @@ class PastEvents:
 
     def set_back(self, shift: Shift) -> None:
         for event in self.take_all():
-            expires_ms = shift.due(event.expires_ms, shift.from_ms)
+            expires_ms = shift.correct_due(event.expires_ms, shift.from_ms)
             self._add(replace(event, expires_ms=expires_ms))
 
     def check(self) -> None:
         events = [event for events in self.by_name.values() for event in events]
         assert sum([event.size for event in events]) == self._bytes, "the event bytes are wrong"
-        assert {event.number: event for event in events} == {**self._all}, (
+        assert {event.number: event for event in events} == {**self._by_number}, (
             "the event indexes differ"
         )
         assert all(self.by_name.values()), "a name without events is kept"

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from cluster.machine.base.reducer_registry import Rows
-from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.durable.table import PastEvent
 
@@ -35,8 +35,8 @@ _TOPIC = re.compile(r"[^:0-9]*")
 def topic_of(name: str, tenant: str) -> str:
     """Return the start of a name, up to its first colon or digit: `paid` for `paid:7` and
     `paid:8`."""
-    own = name[len(tenant) + 1 :] if tenant else name
-    found = _TOPIC.match(own, 0, TOPIC_CHARACTERS_MAX)
+    local_name = name[len(tenant) + 1 :] if tenant else name
+    found = _TOPIC.match(local_name, 0, TOPIC_CHARACTERS_MAX)
     assert found is not None  # The pattern also matches an empty string.
     return found[0]
 
@@ -65,11 +65,11 @@ class Backlog(Struct, array_like=True, gc=False):
 
     def after(self, number: int, job_id: int) -> PastEvent | None:
         """Return the first event that came after this event number and after the job's creation."""
-        place = max(
+        index = max(
             bisect_right(self.events, number, key=lambda event: event.number),
             bisect_right(self.events, job_id, key=lambda event: event.before_job),
         )
-        return self.events[place] if place < len(self.events) else None
+        return self.events[index] if index < len(self.events) else None
 
 
 class Backlogs:
@@ -82,9 +82,9 @@ class Backlogs:
     def __init__(self) -> None:
         self.by_name: dict[str, Backlog] = {}
         self.usage = Usage()  # bytes, by tenant
-        self._spare = SortedList()  # (tenant, topic, rank, name) of the spare backlogs
+        self._evictable = SortedList()  # (tenant, topic, rank, name) of the spare backlogs
         self._topic_bytes: dict[tuple[str, str], int] = {}  # of the spare backlogs
-        self._heaviest = SortedList()  # (tenant, -bytes, topic)
+        self._topics_by_size = SortedList()  # (tenant, -bytes, topic)
         # Valid only while one bucket of timers fires: see `event_retention.check`.
         self.oldest_job: tuple[tuple[int, int], int] | None = None
 
@@ -94,11 +94,11 @@ class Backlogs:
     def records(self) -> Iterator[list[Backlog]]:
         """Yield the snapshot records. A large backlog is split into several parts."""
         parts = (
-            replace(row, events=events, size=_size(events), readers=None if place else row.readers)
+            replace(row, events=events, size=_size(events), readers=None if index else row.readers)
             for row in self.by_name.values()
-            for place, events in enumerate(lists_by_weight(row.events, _size))
+            for index, events in enumerate(chunks_by_weight(row.events, _size))
         )
-        return lists_by_weight(parts, lambda rows: sum([row.size for row in rows]))
+        return chunks_by_weight(parts, lambda rows: sum([row.size for row in rows]))
 
     def load(self, record: list[Backlog]) -> None:
         for part in record:
@@ -115,61 +115,67 @@ class Backlogs:
     def index(self, row: Backlog) -> None:
         self.usage.add(row.tenant, row.size)
         if row.is_spare:
-            entry = _spare_entry(row)
-            self._spare.add(entry)
-            self._weigh(row.tenant, entry[1], row.size)
+            entry = _eviction_key(row)
+            self._evictable.add(entry)
+            self._add_topic_bytes(row.tenant, entry[1], row.size)
 
     def unindex(self, row: Backlog) -> None:
         self.usage.add(row.tenant, -row.size)
         if row.is_spare:
-            entry = _spare_entry(row)
-            self._spare.remove(entry)
-            self._weigh(row.tenant, entry[1], -row.size)
+            entry = _eviction_key(row)
+            self._evictable.remove(entry)
+            self._add_topic_bytes(row.tenant, entry[1], -row.size)
 
-    def _weigh(self, tenant: str, topic: str, more: int) -> None:
+    def _add_topic_bytes(self, tenant: str, topic: str, delta: int) -> None:
         before = self._topic_bytes.pop((tenant, topic), 0)
         if before:
-            self._heaviest.remove((tenant, -before, topic))
-        if after := before + more:
+            self._topics_by_size.remove((tenant, -before, topic))
+        if after := before + delta:
             self._topic_bytes[tenant, topic] = after
-            self._heaviest.add((tenant, -after, topic))
+            self._topics_by_size.add((tenant, -after, topic))
 
-    def next_spare(self, tenant: str) -> Backlog | None:
+    def next_evictable(self, tenant: str) -> Backlog | None:
         """Return the tenant's backlog from which to evict next. It belongs to the topic that uses
         the most bytes, so that a flood of one kind of event displaces only its own kind."""
-        heaviest = next(self._heaviest.irange((tenant,)), None)
+        heaviest = next(self._topics_by_size.irange((tenant,)), None)
         if heaviest is None or heaviest[0] != tenant:
             return None
-        return self.by_name[next(self._spare.irange((tenant, heaviest[2])))[-1]]
+        return self.by_name[next(self._evictable.irange((tenant, heaviest[2])))[-1]]
 
     def drop(self, name: str) -> None:
         self.unindex(self.by_name.pop(name))
 
     def set_back(self, shift: Shift) -> None:
         for row in self.by_name.values():
-            row.check_ms = shift.due(row.check_ms, shift.from_ms)
+            row.check_ms = shift.correct_due(row.check_ms, shift.from_ms)
             row.events = [
-                replace(event, expires_ms=shift.due(event.expires_ms, shift.from_ms))
+                replace(event, expires_ms=shift.correct_due(event.expires_ms, shift.from_ms))
                 for event in row.events
             ]
 
     def check(self) -> None:
-        again = Backlogs()
+        rebuilt = Backlogs()
         for row in self.by_name.values():
             assert row.events, f"backlog {row.name} has no events"
             assert row.size == _size(row.events), f"backlog {row.name} has a wrong size"
             assert row.check_ms, f"backlog {row.name} is never checked"
-            again.index(row)
-        assert again.usage.by_owner == self.usage.by_owner, "the byte counts of backlogs are wrong"
-        assert [*again._spare] == [*self._spare], "the index of evictable backlogs is wrong"
-        assert [*again._heaviest] == [*self._heaviest], "the byte counts of topics are wrong"
+            rebuilt.index(row)
+        assert rebuilt.usage.by_owner == self.usage.by_owner, (
+            "the byte counts of backlogs are wrong"
+        )
+        assert [*rebuilt._evictable] == [*self._evictable], (
+            "the index of evictable backlogs is wrong"
+        )
+        assert [*rebuilt._topics_by_size] == [*self._topics_by_size], (
+            "the byte counts of topics are wrong"
+        )
 
 
 def _size(events: Sequence[PastEvent]) -> int:
     return sum([event.size for event in events])
 
 
-def _spare_entry(row: Backlog) -> tuple[str, str, int, str]:
+def _eviction_key(row: Backlog) -> tuple[str, str, int, str]:
     """Return the eviction sort key: within a topic, the oldest overdue event comes first, then the
     largest backlog."""
     rank = row.events[0].number if row.is_overdue else (1 << 62) - row.size
@@ -183,7 +189,7 @@ class Topics(Struct, array_like=True, frozen=True, gc=False):
     topics: tuple[str, ...]
 
 
-class AskedTopics(Rows[str, Topics]):
+class AwaitedTopics(Rows[str, Topics]):
     """The topics that functions have waited for. They distinguish events that functions need from
     events that only workflows and rules use."""
 
@@ -202,5 +208,5 @@ class AskedTopics(Rows[str, Topics]):
 
     def add(self, name: str, tenant: str) -> None:
         if not self.has(name, tenant):
-            known = self._rows[tenant].topics if tenant in self._rows else ()
-            self.put(Topics(tenant, (*known, topic_of(name, tenant))[-TOPICS_MAX:]))
+            topics = self._rows[tenant].topics if tenant in self._rows else ()
+            self.put(Topics(tenant, (*topics, topic_of(name, tenant))[-TOPICS_MAX:]))

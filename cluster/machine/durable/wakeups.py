@@ -10,11 +10,11 @@ from cluster.machine.durable.table import PREFIX, Functions, PastEvent, PastEven
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.failed_attempts import due_now
+from cluster.machine.jobs.ending.failed_attempts import make_due_now
 from cluster.machine.published_event_table import Event
 from cluster.machine.state import State
 
-DELIVERED_AT_ONCE = 500
+DELIVERIES_PER_YIELD = 500
 
 
 def functions(state: State) -> Functions:
@@ -47,8 +47,8 @@ def end_wait(
         return
     if job.state == lifecycle.RUNNING:
         effects.functions_woken.append((job.worker_id, job.id, job.attempt))
-    elif job.state == lifecycle.RETRYING and table.is_away(job.id, job.attempt):
-        due_now(state, job, effects)
+    elif job.state == lifecycle.RETRYING and table.is_suspended(job.id, job.attempt):
+        make_due_now(state, job, effects)
 
 
 def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int]:
@@ -57,16 +57,16 @@ def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> 
     if state.level < LEVEL_10:
         return 0
     events, delivered = state.tables[PastEvents], 0
-    past = PastEvent(
+    past_event = PastEvent(
         event.name, events.next_number(), event.payload, state.next_job_id, event.expires_ms
     )
     if ttl_ms and state.level >= LEVEL_12:
-        retention.keep(state, past)
+        retention.append_event(state, past_event)
     elif ttl_ms:
-        events.put(past)
+        events.put(past_event)
         state.timers.expire_key(PREFIX + event.name, event.expires_ms)
     for count, row in enumerate(functions(state).waiting_for(event.name), 1):
-        if count % DELIVERED_AT_ONCE == 0:
+        if count % DELIVERIES_PER_YIELD == 0:
             yield
         wait = next(
             (
@@ -77,7 +77,7 @@ def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> 
             None,
         )
         if wait is not None:
-            take_event(state, row, wait, past, effects)
+            take_event(state, row, wait, past_event, effects)
             delivered += 1
     return delivered
 

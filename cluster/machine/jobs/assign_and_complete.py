@@ -26,8 +26,8 @@ from cluster.machine.limits import circuit_breakers
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
-AT_ONCE = 2_000  # jobs between yields
-LOCKED_AT_ONCE = 250  # jobs between yields while any job needs a lock, which is slower
+JOBS_PER_YIELD = 2_000  # jobs between yields
+LOCK_JOBS_PER_YIELD = 250  # jobs between yields while any job needs a lock, which is slower
 
 COMPLETE = lifecycle.transitions("complete")
 
@@ -35,13 +35,17 @@ COMPLETE = lifecycle.transitions("complete")
 @reduces(AssignJobs)
 def assign_in_steps(state: State, command: AssignJobs, effects: Effects) -> Result | Steps[Result]:
     """Assign jobs, and yield to the event loop whenever the batch has assigned many."""
-    assigned, before = effects.jobs_assigned, len(effects.jobs_assigned)
+    assigned, assigned_before = effects.jobs_assigned, len(effects.jobs_assigned)
     result = assign_jobs(state, command, effects)
-    at_once = LOCKED_AT_ONCE if state.tables.lock_queues.by_job else AT_ONCE
-    return result if len(assigned) // at_once == before // at_once else _with_pause(result)
+    per_yield = LOCK_JOBS_PER_YIELD if state.tables.lock_queues.by_job else JOBS_PER_YIELD
+    return (
+        result
+        if len(assigned) // per_yield == assigned_before // per_yield
+        else _yield_then_return(result)
+    )
 
 
-def _with_pause(result: Result) -> Steps[Result]:
+def _yield_then_return(result: Result) -> Steps[Result]:
     yield
     return result
 
@@ -57,18 +61,23 @@ def assign_jobs(state: State, command: AssignJobs, effects: Effects) -> Result:
 @reduces(AssignMany)
 def assign_many(state: State, command: AssignMany, effects: Effects) -> Result:
     workers, ids = state.tables.workers, command.job_ids
-    worker_ids = _by_job(command.worker_ids, command.counts)
+    worker_ids = _worker_id_per_job(command.worker_ids, command.counts)
     unavailable = [i for i in command.worker_ids if (row := workers.get(i)) is None or row.draining]
-    left_over: list[int] = []
+    unassigned: list[int] = []
     if unavailable:
-        takes = [worker not in unavailable for worker in worker_ids]
-        left_over = [job_id for job_id, is_taken in zip(ids, takes, strict=True) if not is_taken]
-        ids, worker_ids = list(compress(ids, takes)), list(compress(worker_ids, takes))
+        is_available = [worker not in unavailable for worker in worker_ids]
+        unassigned = [
+            job_id for job_id, has_worker in zip(ids, is_available, strict=True) if not has_worker
+        ]
+        ids, worker_ids = (
+            list(compress(ids, is_available)),
+            list(compress(worker_ids, is_available)),
+        )
     refused = start_attempts(state, ids, worker_ids, effects)
-    return Settled(left_over + refused) if left_over or refused else NONE_REFUSED
+    return Settled(unassigned + refused) if unassigned or refused else NONE_REFUSED
 
 
-def _by_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list[int]:
+def _worker_id_per_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list[int]:
     """Expand per-worker counts into a list with the worker id of each job."""
     return list(chain.from_iterable(map(repeat, worker_ids, counts)))
 
@@ -77,7 +86,7 @@ def _by_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list[int]:
 def complete_jobs(state: State, command: CompleteJobs, effects: Effects) -> Result | Steps[Result]:
     """Complete the jobs whose success one worker has reported."""
     worker_ids = [command.worker_id] * len(command.job_ids)
-    if len(worker_ids) > AT_ONCE:
+    if len(worker_ids) > JOBS_PER_YIELD:
         return _complete_in_steps(state, command, worker_ids, effects)
     return _completion_result(command, _complete_and_clean_up(state, command, worker_ids, effects))
 
@@ -99,7 +108,7 @@ def _complete_and_clean_up(
         state.end_functions(jobs, effects)
     if len(tables.breakers):
         for job in jobs:
-            circuit_breakers.succeed(state, job)
+            circuit_breakers.record_success(state, job)
     if has_any(tables.job_keys.jobs, ids):
         tables.job_keys.complete(jobs)
     for spec_row, timer, count in counts:
@@ -127,7 +136,7 @@ def _remove_completed(
     outputs, logs, needs_of = command.outputs, command.logs, needs_lookup(tables)
     finished = effects.jobs_finished
     refused: list[int] = []
-    done: list[Job] = []
+    completed: list[Job] = []
     worker_id, worker = -1, None
     rows = job_table.row_of_each(command.job_ids)
     for index, (job_id, attempt, reporter_id, job) in enumerate(
@@ -143,7 +152,7 @@ def _remove_completed(
             if tables.stopping.by_job:
                 record_stopped(state, job_id, attempt, reporter_id)
             continue
-        # State.leave_worker and State.finish are inlined here, because this loop is the hot path.
+        # State.release_worker and State.finish are inlined, because this loop is the hot path.
         job.state = lifecycle.COMPLETED
         if job.worker_id != worker_id:  # neighbours mostly ran on the same worker
             worker_id = job.worker_id
@@ -158,22 +167,22 @@ def _remove_completed(
             if extra.schedule_id:
                 state.runs_ended.append(job)
         job_table.remove(job_id)
-        done.append(job)
+        completed.append(job)
         output = outputs[index] if outputs is not None else None
         log = (logs[index] or "") if logs is not None else ""
         needs = needs_of(job_id) if needs_of is not None else None
         finished.append(Finished(job, now_ms, output, log=log, needs=needs))
-    shared = groupby([(job.spec_row, job.timer) for job in done])
-    counts = [(spec_row, timer, len(list(run))) for (spec_row, timer), run in shared]
+    runs = groupby([(job.spec_row, job.timer) for job in completed])
+    counts = [(spec_row, timer, len(list(run))) for (spec_row, timer), run in runs]
     if workers.rates or tables.spending:
-        per_job_cost_totals.complete(tables, finished, len(done))
-    return done, {job.id for job in done}, counts, refused
+        per_job_cost_totals.complete(tables, finished, len(completed))
+    return completed, {job.id for job in completed}, counts, refused
 
 
 @reduces(CompleteMany)
 def complete_many(state: State, command: CompleteMany, effects: Effects) -> Result | Steps[Result]:
-    worker_ids = _by_job(command.worker_ids, command.counts)
-    if len(worker_ids) > AT_ONCE:
+    worker_ids = _worker_id_per_job(command.worker_ids, command.counts)
+    if len(worker_ids) > JOBS_PER_YIELD:
         return _complete_in_steps(state, command, worker_ids, effects)
     return _completion_result(command, _complete_and_clean_up(state, command, worker_ids, effects))
 
@@ -194,15 +203,16 @@ def _complete_in_steps(
     state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
 ) -> Steps[Result]:
     refused: list[int] = []
-    for start in range(0, len(worker_ids), AT_ONCE):
+    for start in range(0, len(worker_ids), JOBS_PER_YIELD):
         if start:
             yield
-        some = slice(start, start + AT_ONCE)
+        chunk = slice(start, start + JOBS_PER_YIELD)
         part = CompleteJobs(
-            0, command.job_ids[some], command.attempts[some],
-            command.outputs and command.outputs[some], command.logs and command.logs[some],
+            0, command.job_ids[chunk], command.attempts[chunk],
+            command.outputs and command.outputs[chunk], command.logs and command.logs[chunk],
         )  # fmt: skip
         refused += [
-            start + at for at in _complete_and_clean_up(state, part, worker_ids[some], effects)
+            start + index
+            for index in _complete_and_clean_up(state, part, worker_ids[chunk], effects)
         ]
     return _completion_result(command, refused)

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from cluster.machine.access.tenant_task_names import own_task
+from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
-from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, KeyUsage
+from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.rows import SpecRow
 from cluster.machine.limits.table import MS_NS, Limit, Subject
 from cluster.machine.state import State
@@ -30,8 +30,8 @@ def admission(state: State) -> Admit | None:
     returns the ids that may start. Returns None if there are no pauses, limits or keys, so that all
     may."""
     tables = state.tables
-    holds = tables.controls.holds_any or len(tables.limits) or tables.breakers.open
-    if holds or tables.job_keys.jobs:
+    has_gates = tables.controls.has_pauses or len(tables.limits) or tables.breakers.open
+    if has_gates or tables.job_keys.jobs:
         return _Admission(state)
     return None
 
@@ -39,10 +39,10 @@ def admission(state: State) -> Admit | None:
 def consecutive(ids: Sequence[int]) -> Iterator[Sequence[int]]:
     """Split ids into runs of consecutive numbers."""
     first = 0
-    for at in range(1, len(ids) + 1):
-        if at == len(ids) or ids[at] != ids[at - 1] + 1:
-            yield ids[first:at]
-            first = at
+    for index in range(1, len(ids) + 1):
+        if index == len(ids) or ids[index] != ids[index - 1] + 1:
+            yield ids[first:index]
+            first = index
 
 
 class Demand(NamedTuple):
@@ -54,7 +54,7 @@ class Demand(NamedTuple):
     running: int
     cost: int = 1
 
-    def unrated(self) -> Demand:
+    def without_rate_cost(self) -> Demand:
         """Return this demand for a resumed function, which does not count against rate limits."""
         return self if self.subject.kind == "breaker" else self._replace(cost=0)
 
@@ -79,11 +79,11 @@ def demands(tables: Tables, lane: tuple[str, str]) -> list[Demand]:
         found.append(Demand(limit, limit.subject, task.running if task is not None else 0))
     if tables.breakers.open:
         found += _probe_demands(tables, Subject("breaker", lane[1]))
-    if limits.knows_tenants and (limits.own_tasks or tables.breakers.open):
-        own = own_task(lane)
-        if (limit := limits.own_tasks.get(own)) is not None:
-            found.append(Demand(limit, limit.subject, tables.tenants_running[own]))
-        found += _probe_demands(tables, Subject("breaker", own))
+    if limits.knows_tenants and (limits.tenant_tasks or tables.breakers.open):
+        tenant_task = tenant_task_name(lane)
+        if (limit := limits.tenant_tasks.get(tenant_task)) is not None:
+            found.append(Demand(limit, limit.subject, tables.tenants_running[tenant_task]))
+        found += _probe_demands(tables, Subject("breaker", tenant_task))
     tenant, dot, _ = lane[0].partition(".") if limits.tenants else ("", "", "")
     if dot and (limit := limits.tenants.get(tenant)) is not None:
         found.append(Demand(limit, limit.subject, tables.tenants_running[tenant]))
@@ -96,7 +96,7 @@ def _probe_demands(tables: Tables, subject: Subject) -> list[Demand]:
     return [] if row is None else [Demand(row.limit, subject, 1 if row.probe_id else 0)]
 
 
-def key_demands(tables: Tables, asks: Asks) -> list[Demand]:
+def key_demands(tables: Tables, asks: SubjectCosts) -> list[Demand]:
     """Return the limits and open breakers that apply to a job with these keys."""
     limits, runs = tables.limits, tables.job_keys.runs
     found = [
@@ -123,35 +123,38 @@ class _Admission:
         self._tables = tables = state.tables
         self._now_ns = state.now_ms * MS_NS
         self._can_stop_all = state.level >= LEVEL_6
-        self._knows_free = state.level >= LEVEL_10
-        self._has_pauses = tables.controls.holds_any
-        self._keyed = tables.job_keys.jobs
+        self._skips_zero_cost = state.level >= LEVEL_10
+        self._has_pauses = tables.controls.has_pauses
+        self._key_rows = tables.job_keys.jobs
         self._is_limited = len(tables.limits) > 0 or len(tables.breakers.open) > 0
         # Fast path: key limits restrict only concurrency, so comparing counters suffices.
-        self._is_counted = not tables.breakers.open and not tables.limits.odd_keys
+        self._only_concurrency_limits = (
+            not tables.breakers.open and not tables.limits.keys_with_rate_or_pause
+        )
 
     def __call__(
-        self, spec_row: SpecRow, ids: Sequence[int], holders: Sequence[int]
+        self, spec_row: SpecRow, ids: Sequence[int], worker_ids: Sequence[int]
     ) -> Sequence[int]:
         tables, now_ns = self._tables, self._now_ns
         controls = tables.controls
         if self._has_pauses and (
-            controls.holds(spec_row.lane) or (self._can_stop_all and controls.stops(spec_row.lane))
+            controls.holds(spec_row.lane)
+            or (self._can_stop_all and controls.is_globally_paused(spec_row.lane))
         ):
             return ()
-        asked = demands(tables, spec_row.lane) if self._is_limited else []
-        if asked and self._is_resuming(ids):
-            asked = [demand.unrated() for demand in asked]
-        begin, most = ids, len(ids)
-        for demand in asked:
-            most = min(most, demand.headroom(tables, now_ns))
-        if self._keyed and not self._keyed.keys().isdisjoint(ids):
-            begin = self._take_places(ids, holders, most)
-        elif most < len(ids):
-            begin = ids[:most]
-        if begin and asked:
-            self._record_starts(asked, begin)
-        return begin
+        limit_demands = demands(tables, spec_row.lane) if self._is_limited else []
+        if limit_demands and self._is_resuming(ids):
+            limit_demands = [demand.without_rate_cost() for demand in limit_demands]
+        admitted, headroom = ids, len(ids)
+        for demand in limit_demands:
+            headroom = min(headroom, demand.headroom(tables, now_ns))
+        if self._key_rows and not self._key_rows.keys().isdisjoint(ids):
+            admitted = self._admit_by_keys(ids, worker_ids, headroom)
+        elif headroom < len(ids):
+            admitted = ids[:headroom]
+        if admitted and limit_demands:
+            self._record_starts(limit_demands, admitted)
+        return admitted
 
     def _is_resuming(self, ids: Sequence[int]) -> bool:
         """Return whether `ids` is a single suspended durable function that is being resumed."""
@@ -159,73 +162,82 @@ class _Admission:
         if not functions.by_job or len(ids) > 1:
             return False
         job = self._tables.jobs.row(ids[0])
-        return job is not None and functions.is_away(job.id, job.attempt)
+        return job is not None and functions.is_suspended(job.id, job.attempt)
 
-    def _take_places(self, ids: Sequence[int], holders: Sequence[int], most: int) -> Sequence[int]:
-        """Admit up to `most` jobs under their key limits, count them as running and return their
-        ids."""
-        keyed, begin, is_counted = self._keyed, list[int](), self._is_counted
+    def _admit_by_keys(
+        self, ids: Sequence[int], worker_ids: Sequence[int], headroom: int
+    ) -> Sequence[int]:
+        """Admit up to `headroom` jobs under their key limits, count them as running and return
+        their ids."""
+        keyed, admitted, is_counted = self._key_rows, list[int](), self._only_concurrency_limits
         rows = list(map(keyed.get, ids))
-        if is_counted and len(ids) <= most and self._have_room_each(rows):
+        if is_counted and len(ids) <= headroom and self._all_have_room(rows):
             for row in rows:
                 row.running += 1  # type: ignore[union-attr]
             return ids
-        take, may_take, lets = (
-            self._tables.job_keys.begin,
-            self._may_take,
+        count_start, try_admit, allows_one_more = (
+            self._tables.job_keys.begin_attempt,
+            self._try_admit,
             self._tables.limits.allows_one_more,
         )
-        is_limited, each_may = bool(self._tables.limits.keys), self._tables.limits.most.get
-        for job_id, row, worker_id in zip(ids, rows, holders, strict=True):
-            if len(begin) >= most:
+        is_limited, concurrency_of = (
+            bool(self._tables.limits.keys),
+            self._tables.limits.key_concurrency.get,
+        )
+        for job_id, row, worker_id in zip(ids, rows, worker_ids, strict=True):
+            if len(admitted) >= headroom:
                 break
             if row is None:
                 pass
             elif (
-                is_counted and type(row) is KeyUsage and row.running < each_may(row.name, COUNT_MAX)
+                is_counted
+                and type(row) is KeyUsage
+                and row.running < concurrency_of(row.name, COUNT_MAX)
             ):
                 row.running += 1  # the common case
             elif is_counted and row.wants is None:
-                if is_limited and not lets(row.places):
+                if is_limited and not allows_one_more(row.places):
                     continue
-                for place in row.places:
-                    place.running += 1
-            elif may_take(row, job_id, worker_id):
-                take(row, worker_id)
+                for usage in row.places:
+                    usage.running += 1
+            elif try_admit(row, job_id, worker_id):
+                count_start(row, worker_id)
             else:
                 continue
-            begin.append(job_id)
-        return begin
+            admitted.append(job_id)
+        return admitted
 
-    def _have_room_each(self, rows: list[KeyRow | None]) -> bool:
+    def _all_have_room(self, rows: list[KeyRow | None]) -> bool:
         """Return whether each job has one key, all values differ, and none is at its limit. This is
         the common case, and checking it in bulk is five times faster."""
         if set(map(type, rows)) != {KeyUsage} or len(set(rows)) < len(rows):
             return False
-        each_may = self._tables.limits.most.get
-        most = min([each_may(name, COUNT_MAX) for name in dict.fromkeys(map(_name_of, rows))])
-        return bool(max(map(_running_of, rows)) < most)
+        concurrency_of = self._tables.limits.key_concurrency.get
+        lowest_limit = min(
+            [concurrency_of(name, COUNT_MAX) for name in dict.fromkeys(map(_name_of, rows))]
+        )
+        return bool(max(map(_running_of, rows)) < lowest_limit)
 
-    def _may_take(self, row: KeyRow, job_id: int, worker_id: int) -> bool:
+    def _try_admit(self, row: KeyRow, job_id: int, worker_id: int) -> bool:
         tables = self._tables
         if row.wants is not None and not has_room(tables, worker_id, row.wants):
             return False
-        asked = key_demands(tables, row.asks)
+        limit_demands = key_demands(tables, row.asks)
         if self._is_resuming((job_id,)):
-            asked = [demand.unrated() for demand in asked]
-        if not all(demand.headroom(tables, self._now_ns) for demand in asked):
+            limit_demands = [demand.without_rate_cost() for demand in limit_demands]
+        if not all(demand.headroom(tables, self._now_ns) for demand in limit_demands):
             return False
-        self._record_starts(asked, (job_id,))
+        self._record_starts(limit_demands, (job_id,))
         return True
 
-    def _record_starts(self, asked: list[Demand], begin: Sequence[int]) -> None:
+    def _record_starts(self, limit_demands: list[Demand], admitted: Sequence[int]) -> None:
         """Record these starts in the rate limiters. Under an open breaker the first job becomes the
         probe. From level 10 on, a start with cost 0 is not recorded. Below that level,
         recording it raises if there is no debt, on all members alike."""
         tables = self._tables
-        for limit, subject, _, cost in asked:
-            if limit.rate.count and (cost or not self._knows_free):
-                if tables.starts.record(subject, limit.rate, cost * len(begin), self._now_ns):
+        for limit, subject, _, cost in limit_demands:
+            if limit.rate.count and (cost or not self._skips_zero_cost):
+                if tables.starts.record(subject, limit.rate, cost * len(admitted), self._now_ns):
                     tables.job_keys.freed.append(subject)
                 if subject.kind == "breaker":
-                    tables.breakers.try_with(subject, begin[0])
+                    tables.breakers.start_probe(subject, admitted[0])

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.column_validation import same_length
+from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.jobs import lifecycle
@@ -35,7 +35,7 @@ class MeasureJobs(Struct, array_like=True, frozen=True, gc=False, tag=191):
 
     def __post_init__(self) -> None:
         used = self.cpu_us, self.memory_bytes, self.slotless_ms
-        same_length(self.job_ids, self.attempts, *used)
+        check_same_length(self.job_ids, self.attempts, *used)
 
 
 @reduces(MeasureJobs)

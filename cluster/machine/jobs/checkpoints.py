@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.column_validation import same_length
+from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -46,7 +46,7 @@ class SaveCheckpoints(Struct, array_like=True, frozen=True, gc=False, tag=41):
     states: list[Annotated[bytes, Meta(max_length=STORED_BYTES_MAX)]]
 
     def __post_init__(self) -> None:
-        same_length(self.job_ids, self.attempts, self.states)
+        check_same_length(self.job_ids, self.attempts, self.states)
 
 
 class Checkpoints:
@@ -79,22 +79,22 @@ class Checkpoints:
         """Return a job's checkpoint, or empty bytes if it has none."""
         return self.states.get(job_id, b"")
 
-    def was_moved_by(self, job_id: int, attempt: int) -> bool:
+    def was_advanced_by(self, job_id: int, attempt: int) -> bool:
         """Return whether this attempt made progress, by saving a checkpoint that differs from the
         last."""
         return self._attempts.get(job_id) == attempt
 
     def put(self, state: State, row: Checkpoint) -> bool:
         """Store or delete a checkpoint. Returns False if the table has no room."""
-        before = self.find(row.job_id)
-        grown = len(row.state) - len(before)
-        if grown > 0 and not self.usage.has_room(
-            state, row.owner, grown, limit=TOTAL_BYTES_MAX, share=BYTES_SHARE
+        old_state = self.find(row.job_id)
+        growth = len(row.state) - len(old_state)
+        if growth > 0 and not self.usage.has_room(
+            state, row.owner, growth, limit=TOTAL_BYTES_MAX, share=BYTES_SHARE
         ):
             return False
         if not row.state:
             self.drop(row.job_id)
-        elif row.state != before:
+        elif row.state != old_state:
             self._store(row)
         return True
 

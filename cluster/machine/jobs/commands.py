@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from cluster.machine.base.column_validation import same_length, shared_out
+from cluster.machine.base.column_validation import check_same_length, check_worker_counts
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.limits.table import Name
@@ -32,7 +32,7 @@ class CompleteJobs(Struct, array_like=True, frozen=True, gc=False, tag=3):
     logs: list[str | None] | None = None
 
     def __post_init__(self) -> None:
-        same_length(self.job_ids, self.attempts, self.outputs, self.logs)
+        check_same_length(self.job_ids, self.attempts, self.outputs, self.logs)
 
 
 class JobFailure(Struct, array_like=True, frozen=True, gc=False):
@@ -69,7 +69,7 @@ class ReleaseJobs(Struct, array_like=True, frozen=True, gc=False, tag=5):
     attempts: list[int]
 
     def __post_init__(self) -> None:
-        same_length(self.job_ids, self.attempts)
+        check_same_length(self.job_ids, self.attempts)
 
 
 class CancelJobs(Struct, array_like=True, frozen=True, gc=False, tag=6):
@@ -117,7 +117,7 @@ class AssignMany(Struct, array_like=True, frozen=True, gc=False, tag=26):
     job_ids: list[int]
 
     def __post_init__(self) -> None:
-        shared_out(self.worker_ids, self.counts, self.job_ids)
+        check_worker_counts(self.worker_ids, self.counts, self.job_ids)
 
 
 class CompleteMany(Struct, array_like=True, frozen=True, gc=False, tag=27):
@@ -132,8 +132,8 @@ class CompleteMany(Struct, array_like=True, frozen=True, gc=False, tag=27):
     logs: list[str | None] | None = None
 
     def __post_init__(self) -> None:
-        shared_out(self.worker_ids, self.counts, self.job_ids)
-        same_length(self.job_ids, self.attempts, self.outputs, self.logs)
+        check_worker_counts(self.worker_ids, self.counts, self.job_ids)
+        check_same_length(self.job_ids, self.attempts, self.outputs, self.logs)
 
 
 class JobPostponement(Struct, array_like=True, frozen=True, gc=False):

@@ -142,23 +142,25 @@ def extra_of(job: JobEntry) -> JobExtra:
 
 def cancel_one(state: State, job: Job, reason: str, effects: Effects) -> None:
     """Cancel a job immediately, even if it is running. A late report is refused as stale."""
-    after = CANCEL[job.state]
+    next_state = CANCEL[job.state]
     if job.state == lifecycle.RUNNING and state.level >= LEVEL_9:
         state.totals.cancelled += 1
         cancel_running(state, job, reason, effects)
         return
     if job.state == lifecycle.RUNNING:
         effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
-        state.leave_worker(job)
+        state.release_worker(job)
     else:
         effects.jobs_withdrawn.append(job)
         state.timers.release(job)
     state.totals.cancelled += 1
     finished = Finished(job, state.now_ms, None, "cancelled", reason)
-    state.finish(job, after, finished, effects)
+    state.finish(job, next_state, finished, effects)
 
 
-def end_waiting(state: State, job: Job, error_type: str, message: str, effects: Effects) -> None:
+def fail_pending_job(
+    state: State, job: Job, error_type: str, message: str, effects: Effects
+) -> None:
     """Fail a pending job that did not start in time, and keep it as a dead letter."""
     effects.jobs_withdrawn.append(job)
     state.timers.release(job)

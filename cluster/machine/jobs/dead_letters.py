@@ -16,15 +16,15 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.yielding_generators import in_steps
 from cluster.machine.command_results import PerJob, Rejected, Result
 from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry, why_not_retryable
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import ask_release
+from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     can_reacquire,
-    leave_cache,
+    drop_cache_key,
     reacquire,
 )
 from cluster.machine.jobs.links import notify_dependents_of_job_end
@@ -32,13 +32,13 @@ from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, 
 from cluster.machine.jobs.storage.snapshot_columns import (
     JobColumns,
     at,
-    columns_for_many,
+    column_values,
+    estimated_bytes,
+    expand_job_columns,
     job_columns,
     job_extra,
     job_rows,
     repeated,
-    spread,
-    weight,
 )
 from cluster.machine.mailboxes.table import retire as retire_mailbox
 from cluster.machine.shared_value_types import JobChanges, JobSpec, changed_spec
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from cluster.machine.views import JobFilter
 
 
-LETTERS_AT_ONCE = 500
+LETTERS_PER_YIELD = 500
 REPLAY = lifecycle.transitions("replay")
 REPLAY_LATER = lifecycle.transitions("replay_later")
 
@@ -149,14 +149,14 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
                 del self.by_queue[name]
             extra = letter.job.extra
             if extra is not None and extra.unique_key:
-                of_key = self._by_key[extra.unique_key]
-                of_key.remove(job_id)
-                if not of_key:
+                key_ids = self._by_key[extra.unique_key]
+                key_ids.remove(job_id)
+                if not key_ids:
                     del self._by_key[extra.unique_key]
         return letter
 
     def records(self) -> Iterator[DeadColumns]:
-        return map(columns_of, lists_by_weight(self.values(), letter_weight))
+        return map(columns_of, chunks_by_weight(self.values(), letter_weight))
 
     def load(self, columns: DeadColumns) -> None:
         self.update(zip(columns.jobs.ids, letters_in(columns), strict=True))
@@ -186,7 +186,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
 
 def letter_weight(letters: Sequence[DeadJob]) -> int:
     texts = sum(len(letter.log) + len(letter.error_message) for letter in letters)
-    return texts + weight([letter.job for letter in letters])
+    return texts + estimated_bytes([letter.job for letter in letters])
 
 
 def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
@@ -198,7 +198,9 @@ def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
         for spec in columns.specs
     ]
     count = len(columns.jobs.ids)
-    rows = job_rows(columns.jobs, [at(spec_rows, n) for n in spread(columns.jobs.specs, count)])
+    rows = job_rows(
+        columns.jobs, [at(spec_rows, n) for n in column_values(columns.jobs.specs, count)]
+    )
     for position, extra in zip(columns.jobs.extra_at, columns.jobs.extras, strict=True):
         at(rows, position).extra = job_extra(extra)
     return map(
@@ -210,12 +212,12 @@ def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
 def columns_of(letters: Sequence[DeadJob]) -> DeadColumns:
     """Encode dead letters as columns for a snapshot."""
     jobs = [letter.job for letter in letters]
-    kinds = {id(job.spec_row): job.spec_row.spec for job in jobs}  # hashing a spec is slow
-    specs = {spec: n for n, spec in enumerate(dict.fromkeys(kinds.values()))}
-    places = {kind: specs[spec] for kind, spec in kinds.items()}
+    spec_by_row = {id(job.spec_row): job.spec_row.spec for job in jobs}  # hashing a spec is slow
+    specs = {spec: n for n, spec in enumerate(dict.fromkeys(spec_by_row.values()))}
+    spec_indexes = {row_id: specs[spec] for row_id, spec in spec_by_row.items()}
     return DeadColumns(
         list(specs),
-        job_columns(jobs, [places[id(job.spec_row)] for job in jobs]),
+        job_columns(jobs, [spec_indexes[id(job.spec_row)] for job in jobs]),
         [letter.finished_ms for letter in letters],
         [letter.error_type for letter in letters],
         [letter.error_message for letter in letters],
@@ -223,14 +225,21 @@ def columns_of(letters: Sequence[DeadJob]) -> DeadColumns:
     )
 
 
-def for_many(
-    some: DeadColumns, times: list[int], ids: list[int], payloads: list[bytes]
+def expand_dead_columns(
+    representatives: DeadColumns, counts: list[int], ids: list[int], payloads: list[bytes]
 ) -> DeadColumns:
-    """Build the columns of many dead letters from a few representative ones. Entry i of `some`
-    stands for `times[i]` jobs, which differ only in id and payload."""
-    jobs = columns_for_many(some.jobs, times, ids, payloads)
-    ends = (some.finished_ms, some.error_types, some.error_messages, some.logs)
-    return DeadColumns(some.specs, jobs, *(repeated(column, times) for column in ends))
+    """Build the columns of many dead letters from a few representative ones. Entry i of
+    `representatives` stands for `counts[i]` jobs, which differ only in id and payload."""
+    jobs = expand_job_columns(representatives.jobs, counts, ids, payloads)
+    outcome_columns = (
+        representatives.finished_ms,
+        representatives.error_types,
+        representatives.error_messages,
+        representatives.logs,
+    )
+    return DeadColumns(
+        representatives.specs, jobs, *(repeated(column, counts) for column in outcome_columns)
+    )
 
 
 def set_letter_back(letter: DeadJob, shift: Shift) -> DeadJob:
@@ -256,15 +265,15 @@ def retry_functions(state: State, command: RetryFunctions, effects: Effects) -> 
 @reduces(RetryJobs)
 def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Steps[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
-    undo_log.writes_to = command.undo_id
-    for start in range(0, len(command.job_ids), LETTERS_AT_ONCE):
+    undo_log.current_entry_id = command.undo_id
+    for start in range(0, len(command.job_ids), LETTERS_PER_YIELD):
         if start:
             yield
-        some = command.job_ids[start : start + LETTERS_AT_ONCE]
-        before_image = undo_log.before_replay(state, some) if command.undo_id else None
-        codes += [_retry_one(state, job_id, command, effects) for job_id in some]
+        chunk = command.job_ids[start : start + LETTERS_PER_YIELD]
+        before_image = undo_log.before_replay(state, chunk) if command.undo_id else None
+        codes += [_retry_one(state, job_id, command, effects) for job_id in chunk]
         if before_image is not None:
-            undo_log.keep_replayed(state, before_image)
+            undo_log.record_replayed(state, before_image)
     return PerJob(codes)
 
 
@@ -272,20 +281,20 @@ def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) 
     dead = state.tables.dead.get(job_id)
     if dead is None:
         return int(_why_not_dead(state, job_id))
-    refused = replay_refusal(state, dead, command)
-    if refused is None:
+    rejection = replay_refusal(state, dead, command)
+    if rejection is None:
         revive(state, dead, command, effects)
-    return int(refused or 0)
+    return int(rejection or 0)
 
 
 def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
     """Return the reason why a dead letter cannot be retried, or None if it can."""
     job_id, extra = dead.job.id, dead.job.extra
-    if state.tables.watched and notify_dependents_of_job_end.must_stay_dead(state, job_id):
+    if state.tables.watched and notify_dependents_of_job_end.is_retry_vetoed(state, job_id):
         return Rejected.UNDONE
     if extra is not None and not can_reacquire(state, extra, job_id):
         return Rejected.CONFLICT
-    if state.tables.callers.stopping_of(job_id):
+    if state.tables.callers.stopping_calls(job_id):
         return Rejected.CALLS_STOPPING
     if command.keeps is None and command.changes.payload is None:
         return why_not_retryable(state, job_id, failed_steps_of(command))
@@ -318,12 +327,12 @@ def revive(
     job.spec_row = spec_row
     if command.changes.payload is not None:
         job.payload = command.changes.payload
-    forgets = command.changes.payload is not None
+    drops_journal = command.changes.payload is not None
     trim_for_retry(
-        state, job.id, command.keeps, forgets=forgets, failed_steps=failed_steps_of(command)
+        state, job.id, command.keeps, drop_all=drops_journal, failed_steps=failed_steps_of(command)
     )
     if command.release is not None:
-        ask_release(tables.job_keys, job.id, command.release)
+        pin_release(tables.job_keys, job.id, command.release)
     job.failures = 0
     job.worker_id = 0
     job.started_ms = 0
@@ -332,7 +341,7 @@ def revive(
         job.extra = _extra_without_limits(job.extra)
         job.extra.unique_key = unique_key or job.extra.unique_key
         if command.changes.payload is not None:
-            leave_cache(state, job.extra, job.id)
+            drop_cache_key(state, job.extra, job.id)
         if expires_at_ms:
             job.extra.expires_at_ms = expires_at_ms
             job.extra.expire_timer = state.timers.add(expires_at_ms, EXPIRE, [job.id])
@@ -342,10 +351,10 @@ def revive(
             tables.add_run(job.extra.schedule_id, job.id)
     tables.jobs.add_restored(job)
     key = job.extra.unique_key if job.extra is not None and state.level >= LEVEL_10 else ""
-    stopping = tables.stopping.last_of_key(key, state.next_job_id) if key else 0
-    if tables.dependents.wait_again(job.id, command.run_at_ms, stopping):
+    stopping_id = tables.stopping.last_of_key(key, state.next_job_id) if key else 0
+    if tables.dependents.wait_again(job.id, command.run_at_ms, stopping_id):
         job.state = REPLAY_LATER[job.state]
-        job.run_at_ms = lifecycle.FOR_JOBS_MS
+        job.run_at_ms = lifecycle.BLOCKED_DUE_MS
         job.timer = state.timers.add(job.run_at_ms, DUE, [job.id])
     elif command.run_at_ms > state.now_ms:
         job.state = REPLAY_LATER[job.state]
@@ -357,7 +366,7 @@ def revive(
         effects.jobs_ready.append(job)
     tables.count(job, job.state, +1)
     if tables.watched:
-        notify_dependents_of_job_end.revived(state, job.id)
+        notify_dependents_of_job_end.notify_revived(state, job.id)
 
 
 def resume_dead_letter(state: State, job_id: int, effects: Effects) -> bool:
@@ -405,8 +414,8 @@ def forget_dead(state: State, job_id: int) -> DeadJob | None:
     """Delete a dead letter with all its side data and return it, or return None if there is
     none."""
     tables = state.tables
-    gone = tables.dead.drop(job_id)
-    if gone is not None:
+    letter = tables.dead.drop(job_id)
+    if letter is not None:
         tables.job_keys.drop(job_id)
         tables.job_notes.take(job_id)
         tables.spending.pop(job_id, None)
@@ -415,24 +424,24 @@ def forget_dead(state: State, job_id: int) -> DeadJob | None:
         tables.callers.forget_calls(job_id)
         retire_mailbox(state, job_id)
         tables.lock_queues.forget(job_id)
-    return gone
+    return letter
 
 
 @reduces(PurgeDead)
 def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Steps[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
-    undo_log.writes_to = command.undo_id
+    undo_log.current_entry_id = command.undo_id
     for job_id in command.job_ids:
-        if len(codes) % LETTERS_AT_ONCE == 0:
+        if len(codes) % LETTERS_PER_YIELD == 0:
             if codes:
                 yield
             if command.undo_id:
-                some = command.job_ids[len(codes) : len(codes) + LETTERS_AT_ONCE]
-                yield from undo_log.keep(state, "purged", undo_log.letters(state, some))
-        gone = forget_dead(state, job_id)
-        codes.append(0 if gone is not None else int(_why_not_dead(state, job_id)))
-        if gone is not None and state.tables.watched:
-            notify_dependents_of_job_end.purged(state, job_id, gone.job.payload)
+                chunk = command.job_ids[len(codes) : len(codes) + LETTERS_PER_YIELD]
+                yield from undo_log.keep(state, "purged", undo_log.letters(state, chunk))
+        letter = forget_dead(state, job_id)
+        codes.append(0 if letter is not None else int(_why_not_dead(state, job_id)))
+        if letter is not None and state.tables.watched:
+            notify_dependents_of_job_end.purged(state, job_id, letter.job.payload)
     return PerJob(codes)
 
 
@@ -444,7 +453,7 @@ def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Steps[Resu
 
 JOBS_PER_YIELD = 500
 INDEX_SELECTIVITY_MIN = 8  # use the queue index if it selects at most one in 8 dead letters
-KINDS_KEPT = 1_000
+CACHED_SPECS_MAX = 1_000
 
 
 class Failure(Struct, frozen=True, gc=False):
@@ -457,21 +466,21 @@ class Failure(Struct, frozen=True, gc=False):
     finished_ms: int
 
 
-def failures(state: State, wanted: JobFilter, before_id: int = 0) -> Iterator[list[Failure]]:
+def failures(state: State, job_filter: JobFilter, before_id: int = 0) -> Iterator[list[Failure]]:
     """Yield the matching dead letters with ids below `before_id` (0: no bound), newest first, in
     chunks that may be empty. The caller may yield to the event loop between chunks."""
     # keeps the spec row alive, so its id() is not reused
     matches: dict[int, tuple[SpecRow, bool]] = {}
-    for ids in _id_chunks(state, wanted, before_id):
+    for ids in _id_chunks(state, job_filter, before_id):
         dead, found = state.tables.dead, list[Failure]()
         for letter in filter(None, map(dead.get, ids)):
             spec_row = letter.job.spec_row
-            known = matches.get(id(spec_row))
-            if known is None:
-                if len(matches) >= KINDS_KEPT:
+            cached = matches.get(id(spec_row))
+            if cached is None:
+                if len(matches) >= CACHED_SPECS_MAX:
                     matches.clear()
-                known = matches[id(spec_row)] = spec_row, wanted.matches_spec(spec_row.spec)
-            if known[1]:
+                cached = matches[id(spec_row)] = spec_row, job_filter.matches_spec(spec_row.spec)
+            if cached[1]:
                 found.append(
                     Failure(
                         letter.job.id, spec_row.spec, letter.error_type, letter.error_message,
@@ -481,25 +490,27 @@ def failures(state: State, wanted: JobFilter, before_id: int = 0) -> Iterator[li
         yield found
 
 
-def _id_chunks(state: State, wanted: JobFilter, before_id: int) -> Iterator[list[int]]:
+def _id_chunks(state: State, job_filter: JobFilter, before_id: int) -> Iterator[list[int]]:
     """Yield chunks of candidate ids in descending order. They include every match."""
     dead = state.tables.dead
-    if wanted.notes is not None:
-        yield from state.tables.job_notes.fitting(wanted.notes, before_id or state.next_job_id)
+    if job_filter.notes is not None:
+        yield from state.tables.job_notes.matching_ids(
+            job_filter.notes, before_id or state.next_job_id
+        )
         return
-    if wanted.queue or wanted.queues is not None:
-        queues = [ids for name, ids in dead.by_queue.items() if wanted.is_of(name)]
+    if job_filter.queue or job_filter.queues is not None:
+        queues = [ids for name, ids in dead.by_queue.items() if job_filter.is_of(name)]
         if sum(map(len, queues)) * INDEX_SELECTIVITY_MIN <= len(dead):
             ids = sorted([i for each in queues for i in each if i < before_id or not before_id])
             for end in range(len(ids), 0, -JOBS_PER_YIELD):
                 yield ids[max(end - JOBS_PER_YIELD, 0) : end][::-1]
             return
-    while ids := _next(state, before_id):
+    while ids := _next_id_chunk(state, before_id):
         yield ids
         before_id = ids[-1]
 
 
-def _next(state: State, before_id: int) -> list[int]:
+def _next_id_chunk(state: State, before_id: int) -> list[int]:
     """Return the next chunk of dead letter ids below `before_id`, newest first. The table is looked
     up each time, because it may have changed or been replaced."""
     newest = state.tables.dead.irange(

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import Shift
 
-AT_ONCE = 1_000  # jobs that get their notes between yields
+JOBS_PER_YIELD = 1_000  # jobs that get their notes between yields
 NOTES_PER_YIELD = 1_000  # notes that are searched between yields
 
 
@@ -153,29 +153,31 @@ class JobNotes:
 
     def put_all(self, job_ids: range, command: NoteJobs) -> Steps[None]:
         """Set the notes of many new jobs from a command."""
-        texts, places = (b"", *command.texts), command.places
-        for start in range(0, min(len(job_ids), len(places)), AT_ONCE):
+        texts, text_numbers = (b"", *command.texts), command.places
+        for start in range(0, min(len(job_ids), len(text_numbers)), JOBS_PER_YIELD):
             if start:
                 yield
-            some = zip(job_ids[start:], places[start : start + AT_ONCE], strict=False)
-            self.by_job.update([(job_id, texts[place]) for job_id, place in some if place])
+            chunk = zip(job_ids[start:], text_numbers[start : start + JOBS_PER_YIELD], strict=False)
+            self.by_job.update(
+                [(job_id, texts[text_number]) for job_id, text_number in chunk if text_number]
+            )
 
     def take(self, job_id: int) -> bytes:
         """Remove and return a job's notes."""
         return self.by_job.pop(job_id, b"")
 
-    def fitting(self, wanted: Search, top: int) -> Iterator[list[int]]:
-        """Yield the matching job ids below `top` in descending order, in chunks that may be empty.
-        The table may change between chunks."""
-        by_job, fits = self.by_job, wanted.fits
+    def matching_ids(self, search: Search, before_id: int) -> Iterator[list[int]]:
+        """Yield the matching job ids below `before_id` in descending order, in chunks that may be
+        empty. The table may change between chunks."""
+        by_job, fits = self.by_job, search.fits
         ids = sorted(by_job)  # fast, because the ids are almost sorted
-        for end in range(bisect_left(ids, top), 0, -NOTES_PER_YIELD):
-            some = ids[max(end - NOTES_PER_YIELD, 0) : end]
-            texts = [by_job.get(job_id, b"") for job_id in some]
-            if not wanted.may_fit(texts):
+        for end in range(bisect_left(ids, before_id), 0, -NOTES_PER_YIELD):
+            chunk = ids[max(end - NOTES_PER_YIELD, 0) : end]
+            texts = [by_job.get(job_id, b"") for job_id in chunk]
+            if not search.may_fit(texts):
                 yield []
                 continue
-            found = [i for i, text in zip(some, texts, strict=True) if fits(text)]
+            found = [i for i, text in zip(chunk, texts, strict=True) if fits(text)]
             yield found[::-1]
 
     def set_back(self, shift: Shift) -> None:
@@ -208,22 +210,22 @@ def note_jobs(state: State, command: NoteJobs, effects: Effects) -> Steps[Result
     if submitted is None or submitted.replayed:
         return DONE
     end = submitted.first + submitted.count
-    new = range(submitted.first, end)
-    if submitted.ids is None and state.tables.jobs.holds_all(new) and all(command.texts):
-        yield from notes.put_all(new, command)
+    new_ids = range(submitted.first, end)
+    if submitted.ids is None and state.tables.jobs.holds_all(new_ids) and all(command.texts):
+        yield from notes.put_all(new_ids, command)
         return DONE
-    ids = submitted.ids or new
-    over: dict[int, bytes] = {}
-    for count, (job_id, place) in enumerate(zip(ids, command.places, strict=False), 1):
-        if place and submitted.first <= job_id < end:
-            text = command.texts[place - 1]
+    ids = submitted.ids or new_ids
+    finished_notes: dict[int, bytes] = {}
+    for count, (job_id, text_number) in enumerate(zip(ids, command.places, strict=False), 1):
+        if text_number and submitted.first <= job_id < end:
+            text = command.texts[text_number - 1]
             if job_id in state.tables.jobs:
                 notes.put(job_id, text)
             else:
-                over[job_id] = text
-        if count % AT_ONCE == 0:
+                finished_notes[job_id] = text
+        if count % JOBS_PER_YIELD == 0:
             yield
-    for at, each in enumerate(effects.jobs_finished if over else ()):
-        if text := over.get(each.job.id, b""):
-            effects.jobs_finished[at] = replace(each, notes=text)
+    for index, finished in enumerate(effects.jobs_finished if finished_notes else ()):
+        if text := finished_notes.get(finished.job.id, b""):
+            effects.jobs_finished[index] = replace(finished, notes=text)
     return DONE

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import DONE, PerJob, Rejected, Result
 from cluster.machine.durable.child_calls import cancel_calls
 from cluster.machine.durable.steps_kept_on_retry import has_begun, trim_for_retry
@@ -20,13 +20,13 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob, HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.dead_letters import RetryJobs, replay_refusal, revive
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, leave_cache
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import drop_cache_key, hold_unique
 from cluster.machine.jobs.links.priority_inheritance import (
     PENDING,
     SHORT_DELAY_MS,
+    awaited_jobs,
+    change_spec,
     raise_priority,
-    respec,
-    waited_for,
     withdraw_ready_job,
 )
 from cluster.machine.shared_value_types import JobChanges, changed_spec
@@ -52,8 +52,8 @@ def version_of(state: State, job: Job) -> int:
     keys = state.tables.job_keys.jobs.get(job.id)
     # omitted if empty, to match older releases
     notes = filter(None, (state.tables.job_notes.of(job.id),))
-    keyed = keys.keys if keys is not None else None
-    fields = (job.spec_row.spec, job.run_at_ms, job.attempt, keyed, *notes)
+    key_set = keys.keys if keys is not None else None
+    fields = (job.spec_row.spec, job.run_at_ms, job.attempt, key_set, *notes)
     return (zlib.crc32(_encode(fields), zlib.crc32(job.payload)) >> 1) or 1
 
 
@@ -61,31 +61,31 @@ def version_of(state: State, job: Job) -> int:
 def change_job(state: State, command: ChangeJob, effects: Effects) -> Result:
     job = state.tables.jobs.get(command.job_id)
     if job is None:
-        known = 0 < command.job_id < state.next_job_id
-        return Rejected.FINISHED if known else Rejected.UNKNOWN_JOB
+        was_created = 0 < command.job_id < state.next_job_id
+        return Rejected.FINISHED if was_created else Rejected.UNKNOWN_JOB
     if job.state not in PENDING:
         return Rejected.NOT_READY
     if command.changes.payload is not None and has_begun(state, job.id):
         return Rejected.NOT_READY  # Its steps have acted on the old payload.
     if command.expected_version not in (0, version_of(state, job)):
         return Rejected.STALE_VERSION
-    moves = command.run_at_ms is not None or command.changes.queue is not None
-    if moves and job.run_at_ms == lifecycle.FOR_JOBS_MS:
+    changes_time_or_queue = command.run_at_ms is not None or command.changes.queue is not None
+    if changes_time_or_queue and job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
         return Rejected.IN_USE  # it waits for other jobs or for locks
-    own = state.mutable_job(command.job_id)
-    assert own is not None
-    _change(state, own, command, effects)
+    mutable_job = state.mutable_job(command.job_id)
+    assert mutable_job is not None
+    _change(state, mutable_job, command, effects)
     return DONE
 
 
-def repay(state: State, job: Job, payload: bytes, effects: Effects) -> bool:
+def replace_payload(state: State, job: Job, payload: bytes, effects: Effects) -> bool:
     """Replace a pending job's payload and reset its durable function's step journal. Returns
     whether the function was suspended."""
     job.payload = payload
-    leave_cache(state, job.extra, job.id)
-    at_once(cancel_calls(state, job.id, "has got another payload", effects))
-    is_away = state.tables.functions.is_away(job.id, job.attempt)
-    return trim_for_retry(state, job.id, forgets=True) and is_away
+    drop_cache_key(state, job.extra, job.id)
+    run_to_end(cancel_calls(state, job.id, "has got another payload", effects))
+    is_suspended = state.tables.functions.is_suspended(job.id, job.attempt)
+    return trim_for_retry(state, job.id, drop_all=True) and is_suspended
 
 
 def run_at(state: State, job: Job, run_at_ms: int) -> None:
@@ -102,12 +102,12 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
         job = withdraw_ready_job(state, job, effects)
     run_at_ms = command.run_at_ms
     if changes.payload is not None:
-        was_away = repay(state, job, changes.payload, effects)
-        if was_away and run_at_ms is None:
+        was_suspended = replace_payload(state, job, changes.payload, effects)
+        if was_suspended and run_at_ms is None:
             run_at_ms = 0  # its wait belonged to the old payload
-    respec(state, job, changed_spec(job.spec_row.spec, changes))
+    change_spec(state, job, changed_spec(job.spec_row.spec, changes))
     if changes.priority is not None:
-        raise_priority(state, waited_for(state, job.id), changes.priority, effects)
+        raise_priority(state, awaited_jobs(state, job.id), changes.priority, effects)
     if command.keys is not None or command.drops_keys:
         tables.job_keys.drop(job.id)
     if command.keys is not None:
@@ -124,7 +124,7 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
 # Each job changes atomically. A job that has started or was changed in the meantime is left as it
 # is.
 
-HELD_AT_ONCE, REMADE_AT_ONCE = 500, 200
+HOLDS_PER_YIELD, REMAKES_PER_YIELD = 500, 200
 
 
 class CurrentDefinition(NamedTuple):
@@ -164,96 +164,102 @@ def spec_of(state: State, job_id: int) -> JobSpec | None:
 def hold_jobs(state: State, command: HoldJobs, effects: Effects) -> Steps[Result]:
     codes = list[int]()
     for job_id in command.job_ids:
-        if codes and len(codes) % HELD_AT_ONCE == 0:
+        if codes and len(codes) % HOLDS_PER_YIELD == 0:
             yield
         job = state.tables.jobs.get(job_id)
         if job is not None and command.held_ms:
-            is_meant = job.state in PENDING and job.run_at_ms == command.held_ms
+            is_target = job.state in PENDING and job.run_at_ms == command.held_ms
         else:
-            is_meant = job is not None and job.state == lifecycle.READY
-        own = state.mutable_job(job_id) if is_meant else None
-        if own is not None:
-            own = withdraw_ready_job(state, own, effects) if own.state == lifecycle.READY else own
-            run_at(state, own, command.until_ms)
-        codes.append(0 if own is not None else int(Rejected.NOT_READY))
+            is_target = job is not None and job.state == lifecycle.READY
+        mutable_job = state.mutable_job(job_id) if is_target else None
+        if mutable_job is not None:
+            mutable_job = (
+                withdraw_ready_job(state, mutable_job, effects)
+                if mutable_job.state == lifecycle.READY
+                else mutable_job
+            )
+            run_at(state, mutable_job, command.until_ms)
+        codes.append(0 if mutable_job is not None else int(Rejected.NOT_READY))
     return PerJob(codes)
 
 
 @reduces(RemakeJobs)
 def remake_jobs(state: State, command: RemakeJobs, effects: Effects) -> Steps[Result]:
     codes = list[int]()
-    for each in command.jobs:
-        if codes and len(codes) % REMADE_AT_ONCE == 0:
+    for definition in command.jobs:
+        if codes and len(codes) % REMAKES_PER_YIELD == 0:
             yield
-        spec = command.specs[each.spec]
-        dead = state.tables.dead.get(each.job_id)
+        spec = command.specs[definition.spec]
+        dead = state.tables.dead.get(definition.job_id)
         if dead is not None:
-            refused = _replay(state, dead, each, spec, effects)
+            rejection = _replay(state, dead, definition, spec, effects)
         else:
-            refused = _remake(state, each, spec, effects)
-        codes.append(int(refused or 0))
+            rejection = _remake(state, definition, spec, effects)
+        codes.append(int(rejection or 0))
     return PerJob(codes)
 
 
-def _remake(state: State, each: Remade, spec: JobSpec, effects: Effects) -> Rejected | None:
-    job = state.tables.jobs.get(each.job_id)
+def _remake(state: State, definition: Remade, spec: JobSpec, effects: Effects) -> Rejected | None:
+    job = state.tables.jobs.get(definition.job_id)
     if job is None:
-        known = 0 < each.job_id < state.next_job_id
-        return Rejected.FINISHED if known else Rejected.UNKNOWN_JOB
-    if job.state not in PENDING or (each.payload is not None and has_begun(state, job.id)):
+        was_created = 0 < definition.job_id < state.next_job_id
+        return Rejected.FINISHED if was_created else Rejected.UNKNOWN_JOB
+    if job.state not in PENDING or (definition.payload is not None and has_begun(state, job.id)):
         return Rejected.NOT_READY
-    if version_of(state, job) != each.before:
+    if version_of(state, job) != definition.before:
         return Rejected.STALE_VERSION
-    old = job.spec_row.spec
-    if job.run_at_ms == lifecycle.FOR_JOBS_MS and spec.queue != old.queue:
+    old_spec = job.spec_row.spec
+    if job.run_at_ms == lifecycle.BLOCKED_DUE_MS and spec.queue != old_spec.queue:
         return Rejected.IN_USE  # it waits for other jobs or for locks
-    if not _can_rename(state, job, each.unique_key):
+    if not _can_change_unique_key(state, job, definition.unique_key):
         return Rejected.CONFLICT
-    own = state.mutable_job(each.job_id)
-    assert own is not None
-    if own.state == lifecycle.READY:
-        own = withdraw_ready_job(state, own, effects)
-    if each.unique_key and own.extra is not None and own.extra.unique_key:
-        _free_key(state, own.extra, own.id)
-        own.extra.unique_key = each.unique_key
-        hold_unique(state, each.unique_key, own.id)
-    was_away = each.payload is not None and repay(state, own, each.payload, effects)
-    if was_away or each.is_held:
-        run_at(state, own, 0)
-    respec(state, own, spec)
-    if spec.priority != old.priority:
-        raise_priority(state, waited_for(state, own.id), spec.priority, effects)
-    _attach_needs(state, each)
+    mutable_job = state.mutable_job(definition.job_id)
+    assert mutable_job is not None
+    if mutable_job.state == lifecycle.READY:
+        mutable_job = withdraw_ready_job(state, mutable_job, effects)
+    if definition.unique_key and mutable_job.extra is not None and mutable_job.extra.unique_key:
+        _free_key(state, mutable_job.extra, mutable_job.id)
+        mutable_job.extra.unique_key = definition.unique_key
+        hold_unique(state, definition.unique_key, mutable_job.id)
+    was_suspended = definition.payload is not None and replace_payload(
+        state, mutable_job, definition.payload, effects
+    )
+    if was_suspended or definition.is_held:
+        run_at(state, mutable_job, 0)
+    change_spec(state, mutable_job, spec)
+    if spec.priority != old_spec.priority:
+        raise_priority(state, awaited_jobs(state, mutable_job.id), spec.priority, effects)
+    _attach_needs(state, definition)
     return None
 
 
 def _replay(
-    state: State, dead: DeadJob, each: Remade, spec: JobSpec, effects: Effects
+    state: State, dead: DeadJob, definition: Remade, spec: JobSpec, effects: Effects
 ) -> Rejected | None:
-    if version_of(state, dead.job) != each.before:
+    if version_of(state, dead.job) != definition.before:
         return Rejected.STALE_VERSION
-    retry = RetryJobs([each.job_id], 0, JobChanges(each.payload))
-    if (refused := replay_refusal(state, dead, retry)) is not None:
-        return refused
-    if not _can_rename(state, dead.job, each.unique_key):
+    retry = RetryJobs([definition.job_id], 0, JobChanges(definition.payload))
+    if (rejection := replay_refusal(state, dead, retry)) is not None:
+        return rejection
+    if not _can_change_unique_key(state, dead.job, definition.unique_key):
         return Rejected.CONFLICT
     extra, unique_key = dead.job.extra, ""
-    if each.unique_key and extra is not None and extra.unique_key:
-        _free_key(state, extra, each.job_id)
-        unique_key = each.unique_key
+    if definition.unique_key and extra is not None and extra.unique_key:
+        _free_key(state, extra, definition.job_id)
+        unique_key = definition.unique_key
     revive(state, dead, retry, effects, spec, unique_key)
-    _attach_needs(state, each)
+    _attach_needs(state, definition)
     return None
 
 
-def _can_rename(state: State, job: Job, unique_key: str) -> bool:
+def _can_change_unique_key(state: State, job: Job, unique_key: str) -> bool:
     """Return whether the job can switch to this unique key. The key must be free, and no job may be
     queued before or behind this one under the old key."""
     if not unique_key:
         return True
-    held, dependents = state.tables.uniques.get(unique_key), state.tables.dependents
-    is_free = held is None or held.job_id == job.id
-    return is_free and not dependents.before(job.id) and not dependents.queued_behind(job.id)
+    unique_record, dependents = state.tables.uniques.get(unique_key), state.tables.dependents
+    is_free = unique_record is None or unique_record.job_id == job.id
+    return is_free and not dependents.predecessor(job.id) and not dependents.queued_behind(job.id)
 
 
 def _free_key(state: State, extra: JobExtra, job_id: int) -> None:
@@ -262,11 +268,11 @@ def _free_key(state: State, extra: JobExtra, job_id: int) -> None:
         del state.tables.uniques[extra.unique_key]
 
 
-def _attach_needs(state: State, each: Remade) -> None:
+def _attach_needs(state: State, definition: Remade) -> None:
     keys = state.tables.job_keys
     if keys.jobs:
-        keys.drop(each.job_id)
-    if each.keys is not None:
-        keys.put(each.job_id, each.keys)
-    if each.notes is not None:
-        state.tables.job_notes.put(each.job_id, each.notes)
+        keys.drop(definition.job_id)
+    if definition.keys is not None:
+        keys.put(definition.job_id, definition.keys)
+    if definition.notes is not None:
+        state.tables.job_notes.put(definition.job_id, definition.notes)

@@ -10,7 +10,7 @@ RUNNING = 10
 COMPLETED, FAILED, CANCELLED, SKIPPED = 20, 21, 22, 23
 # The due time of a job that waits for other jobs or for locks. It never arrives: it is the last
 # whole second that a command can hold.
-FOR_JOBS_MS = 9_007_199_254_740_000
+BLOCKED_DUE_MS = 9_007_199_254_740_000
 
 LIFECYCLE: dict[tuple[int, str], int] = {
     (SCHEDULED, "due"): READY,
@@ -60,7 +60,7 @@ NAMES = {**{state: name for state, name in STATUS.items() if state >= RUNNING}, 
 
 def transitions(event: str) -> dict[int, int]:
     """Return the transitions of one event as `{state: next state}`, for fast lookups."""
-    return {state: after for (state, name), after in LIFECYCLE.items() if name == event}
+    return {state: next_state for (state, name), next_state in LIFECYCLE.items() if name == event}
 
 
 def is_finished(state: int) -> bool:

@@ -9,12 +9,12 @@ from zlib import crc32
 
 import msgspec
 
-from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.base.yielding_generators import Steps, run_to_end
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_8
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_suspect
-from cluster.machine.jobs.lock_queues import APART, Turn
+from cluster.machine.jobs.lock_queues import SUFFIX_SEPARATOR, Turn
 from cluster.machine.locks import release_job_hold, take_for_job
 from cluster.machine.state import State
 from cluster.machine.tables import Job, single_jobs
@@ -22,43 +22,45 @@ from cluster.machine.time.replicated_timers import DUE
 
 PARK = lifecycle.transitions("postpone")
 WAKE = lifecycle.transitions("due")
-LINED_UP_AT_ONCE = 200  # jobs between yields
+JOBS_PER_YIELD = 200  # jobs between yields
 # The wait queue of a queue, task and priority is split by a hash of the jobs' keys and of their
 # worker requirements, so that a blocked job delays few others. The number of parts is limited,
 # because all are checked when a lock becomes free.
-KEYED_LANES, PLACED_LANES = 8, 64
+KEY_PARTITIONS, REQUIREMENT_PARTITIONS = 8, 64
 
 
-def start(state: State, job: Job, effects: Effects) -> None:
+def acquire_locks(state: State, job: Job, effects: Effects) -> None:
     """Take the locks of a job that was just assigned."""
     lock_queues = state.tables.lock_queues
     row = lock_queues.get(job.id)
     if row is None:
         return
     lock_queues.leave(job.id)
-    for name, places in row.wants.items():
-        take_for_job(state, name, job.id, places)
-    at_once(_update_queue_heads(state, row.wants, effects))
+    for name, permits in row.wants.items():
+        take_for_job(state, name, job.id, permits)
+    run_to_end(_update_queue_heads(state, row.wants, effects))
 
 
-def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -> Steps[None]:
+def hand_over_locks(
+    state: State, effects: Effects, ended_from: int, ready_from: int
+) -> Steps[None]:
     """After a command, release the locks of ended attempts and queue the newly ready jobs for
     theirs."""
     lock_queues = state.tables.lock_queues
-    changed, state.locks_changed = state.locks_changed, {}
+    changed_locks, state.locks_changed = state.locks_changed, {}
     attempts, state.attempts_ended = state.attempts_ended, []
     stopping = state.tables.stopping.by_job
-    over = effects.jobs_finished.job_ids(ended_from)
+    finished_ids = effects.jobs_finished.job_ids(ended_from)
     if stopping:
-        over = [job_id for job_id in over if job_id not in stopping]
-    ended = attempts + over
+        finished_ids = [job_id for job_id in finished_ids if job_id not in stopping]
+    ended = attempts + finished_ids
     if not lock_queues.by_job.keys().isdisjoint(ended):  # skips the loop for jobs without locks
-        yield from _release_all(state, ended, changed, effects)
+        yield from _release_all(state, ended, changed_locks, effects)
         for job_id in ended:
             if job_id not in state.tables.dead and job_id not in state.tables.jobs:
                 lock_queues.forget(job_id)
     for number, entry in enumerate(single_jobs(effects.jobs_ready[ready_from:]), 1):
-        if not number % LINED_UP_AT_ONCE:
+        if not number % JOBS_PER_YIELD:
             yield
         if entry.state != lifecycle.READY:
             continue
@@ -73,44 +75,45 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
         if not _may_start(state, entry.id):
             _park(state, entry, effects)
     if state.lanes_changed:
-        yield from _split_lanes(state, changed, effects)
+        yield from _split_lanes(state, changed_locks, effects)
     state.locks_changed = {}
-    yield from _update_queue_heads(state, changed, effects)
+    yield from _update_queue_heads(state, changed_locks, effects)
 
 
 def _release_all(
-    state: State, job_ids: Iterable[int], changed: dict[str, None], effects: Effects
+    state: State, job_ids: Iterable[int], changed_locks: dict[str, None], effects: Effects
 ) -> Steps[None]:
-    """Release the locks of these jobs' ended attempts, and add the lock names to `changed`."""
+    """Release the locks of these jobs' ended attempts, and add the lock names to
+    `changed_locks`."""
     lock_queues = state.tables.lock_queues
     for number, job_id in enumerate(job_ids, 1):
-        if not number % LINED_UP_AT_ONCE:
+        if not number % JOBS_PER_YIELD:
             yield
         row = lock_queues.get(job_id)
         if row is not None:
-            changed |= dict.fromkeys(row.locks)
+            changed_locks |= dict.fromkeys(row.locks)
             lock_queues.leave(job_id)
             for name in row.wants:
                 release_job_hold(state, name, job_id, effects)
 
 
-def _split_lanes(state: State, changed: dict[str, None], effects: Effects) -> Steps[None]:
+def _split_lanes(state: State, changed_locks: dict[str, None], effects: Effects) -> Steps[None]:
     """Move jobs that wait for locks into separate wait queues once their limit keys are known, so
     that a job at its limit does not block others. The jobs keep their positions, and their lock
-    names are added to `changed`."""
+    names are added to `changed_locks`."""
     lock_queues = state.tables.lock_queues
     job_ids, state.lanes_changed = state.lanes_changed, ()
     for number, job_id in enumerate(job_ids, 1):
-        if not number % LINED_UP_AT_ONCE:
+        if not number % JOBS_PER_YIELD:
             yield
         job, row = state.tables.jobs.get(job_id), lock_queues.get(job_id)
         if job is None or row is None or not row.place:
             continue
-        apart, (queue, name, priority) = _lane_suffix(state, job), row.lane
-        if apart and APART not in name:
+        suffix, (queue, name, priority) = _lane_suffix(state, job), row.lane
+        if suffix and SUFFIX_SEPARATOR not in name:
             lock_queues.leave(job_id)
-            lock_queues.join(job_id, (queue, name + apart, priority), row.place)
-            changed |= dict.fromkeys(row.locks)
+            lock_queues.join(job_id, (queue, name + suffix, priority), row.place)
+            changed_locks |= dict.fromkeys(row.locks)
             if job.state == lifecycle.READY and not _may_start(state, job_id):
                 _park(state, job, effects)
 
@@ -121,49 +124,53 @@ def _lane_suffix(state: State, job: Job) -> str:
     if state.level < LEVEL_8:
         return ""
     if is_suspect(job):  # it runs in quarantine
-        return f"{APART}suspect {job.id % KEYED_LANES}"
+        return f"{SUFFIX_SEPARATOR}suspect {job.id % KEY_PARTITIONS}"
     row = state.tables.job_keys.jobs.get(job.id)
     if row is None:
         return ""
     keys, wants = map(msgspec.msgpack.encode, (row.keys.keys, row.wants))
-    return f"{APART}{crc32(keys) % KEYED_LANES} {crc32(wants) % PLACED_LANES}"
+    return (
+        f"{SUFFIX_SEPARATOR}{crc32(keys) % KEY_PARTITIONS} {crc32(wants) % REQUIREMENT_PARTITIONS}"
+    )
 
 
 def _update_queue_heads(state: State, names: Iterable[str], effects: Effects) -> Steps[None]:
     """For the first job of each wait queue of these locks, make it ready if it may start, or park
     it."""
-    lock_queues, left, seen = state.tables.lock_queues, deque(names), 0
-    while left:
-        for job_id in lock_queues.firsts(left.popleft()):
-            seen += 1
-            if not seen % LINED_UP_AT_ONCE:
+    lock_queues, to_visit, visited = state.tables.lock_queues, deque(names), 0
+    while to_visit:
+        for job_id in lock_queues.heads(to_visit.popleft()):
+            visited += 1
+            if not visited % JOBS_PER_YIELD:
                 yield
             job, may_start = state.tables.jobs[job_id], _may_start(state, job_id)
             if job.state == lifecycle.READY and not may_start:
                 _park(state, job, effects)
-            elif job.run_at_ms == lifecycle.FOR_JOBS_MS and may_start:
+            elif job.run_at_ms == lifecycle.BLOCKED_DUE_MS and may_start:
                 state.timers.release(job)
                 job.run_at_ms = state.now_ms
                 state.make_ready(job, WAKE[job.state], effects)
             else:
                 continue
-            if state.level >= LEVEL_8 and len(wants := lock_queues.by_job[job_id].wants) > 1:
-                left += wants  # jobs of its other locks may be affected
+            if state.level >= LEVEL_8 and len(permits := lock_queues.by_job[job_id].wants) > 1:
+                to_visit += permits  # jobs of its other locks may be affected
 
 
 def _may_start(state: State, job_id: int) -> bool:
     lock_queues = state.tables.lock_queues
     row = lock_queues.get(job_id)
     assert row is not None
-    if not (_are_free(state, row) and lock_queues.is_first(row)):
+    if not (_locks_are_free(state, row) and lock_queues.is_first(row)):
         return False
     # Yield to earlier jobs that need several places, which would otherwise starve.
-    return all(_are_free(state, other) for other in lock_queues.wider_before(row))
+    return all(
+        _locks_are_free(state, other) for other in lock_queues.earlier_multi_permit_jobs(row)
+    )
 
 
-def _are_free(state: State, row: Turn) -> bool:
+def _locks_are_free(state: State, row: Turn) -> bool:
     locks = state.tables.locks
-    return all(locks.has_room(name, places) for name, places in row.wants.items())
+    return all(locks.has_room(name, permits) for name, permits in row.wants.items())
 
 
 def _park(state: State, job: Job, effects: Effects) -> None:
@@ -172,7 +179,7 @@ def _park(state: State, job: Job, effects: Effects) -> None:
     effects.jobs_withdrawn.append(job)
     state.tables.count(job, job.state, -1)
     job.state = PARK[job.state]
-    waiting = state.take_back(job)
+    waiting = state.replace_with_copy(job)
     state.tables.count(waiting, waiting.state, +1)
-    waiting.run_at_ms = lifecycle.FOR_JOBS_MS
-    waiting.timer = state.timers.add(lifecycle.FOR_JOBS_MS, DUE, [waiting.id])
+    waiting.run_at_ms = lifecycle.BLOCKED_DUE_MS
+    waiting.timer = state.timers.add(lifecycle.BLOCKED_DUE_MS, DUE, [waiting.id])

@@ -3,8 +3,8 @@
 A job takes all its locks atomically when it is assigned, and releases them when the attempt ends.
 Until then it waits in a FIFO for each lock. There is one FIFO per queue, task and priority, so no
 job waits behind one that no worker serves or that is less urgent. Only the first job of a FIFO is
-ready, and only if all its locks are free. The others are scheduled for `FOR_JOBS_MS`, so they cost
-the dispatcher nothing.
+ready, and only if all its locks are free. The others are scheduled for `BLOCKED_DUE_MS`, so they
+cost the dispatcher nothing.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 Lane = tuple[str, str, int]  # queue, task, priority
 NO_LANE: Lane = ("", "", 0)
-APART = "\0"  # separates a lane's task name from the suffix of a split wait queue
+SUFFIX_SEPARATOR = "\0"  # separates a lane's task name from the suffix of a split wait queue
 # Not a plain dict, whose first key is slow to find after many deletions.
 Line = OrderedDict[int, None]
 
@@ -50,7 +50,7 @@ class LockQueues:
 
     def __init__(self) -> None:
         self.by_job: dict[int, Turn] = {}
-        self._lines: dict[str, dict[Lane, Line]] = {}
+        self._wait_queues: dict[str, dict[Lane, Line]] = {}
 
     def __len__(self) -> int:
         return len(self.by_job)
@@ -71,16 +71,16 @@ class LockQueues:
     def add(self, job_id: int, locks: tuple[str, ...]) -> None:
         self.by_job[job_id] = Turn(job_id, locks)
 
-    def join(self, job_id: int, lane: Lane, place: int) -> None:
-        """Append the job to the wait queues of its locks. `place` must exceed the positions in
+    def join(self, job_id: int, lane: Lane, position: int) -> None:
+        """Append the job to the wait queues of its locks. `position` must exceed the positions in
         them."""
-        row = self.by_job[job_id] = replace(self.by_job[job_id], place=place, lane=lane)
+        row = self.by_job[job_id] = replace(self.by_job[job_id], place=position, lane=lane)
         self._enqueue(row)
 
     def _enqueue(self, row: Turn) -> None:
         for name in row.wants:
-            lines = self._lines.setdefault(name, {})
-            lines.setdefault(row.lane, Line())[row.job_id] = None
+            wait_queues = self._wait_queues.setdefault(name, {})
+            wait_queues.setdefault(row.lane, Line())[row.job_id] = None
 
     def leave(self, job_id: int) -> None:
         """Remove the job from all wait queues."""
@@ -89,57 +89,63 @@ class LockQueues:
             return
         self.by_job[job_id] = replace(row, place=0, lane=NO_LANE)
         for name in row.wants:
-            lines = self._lines[name]
-            del lines[row.lane][job_id]
-            if not lines[row.lane]:
-                del lines[row.lane]
-            if not lines:
-                del self._lines[name]
+            wait_queues = self._wait_queues[name]
+            del wait_queues[row.lane][job_id]
+            if not wait_queues[row.lane]:
+                del wait_queues[row.lane]
+            if not wait_queues:
+                del self._wait_queues[name]
 
     def forget(self, job_id: int) -> None:
         if job_id in self.by_job:
             self.leave(job_id)
             del self.by_job[job_id]
 
-    def firsts(self, name: str) -> list[int]:
+    def heads(self, name: str) -> list[int]:
         """Return the first job of each wait queue of this lock, oldest first."""
         return sorted(
-            (next(iter(line)) for line in self._lines.get(name, {}).values()),
+            (next(iter(wait_queue)) for wait_queue in self._wait_queues.get(name, {}).values()),
             key=lambda job_id: self.by_job[job_id].place,
         )
 
     def is_first(self, row: Turn) -> bool:
-        return all(next(iter(self._lines[name][row.lane])) == row.job_id for name in row.wants)
+        return all(
+            next(iter(self._wait_queues[name][row.lane])) == row.job_id for name in row.wants
+        )
 
-    def wider_before(self, row: Turn) -> Iterator[Turn]:
+    def earlier_multi_permit_jobs(self, row: Turn) -> Iterator[Turn]:
         """Yield the earlier jobs that need several locks or permits and compete with this job for a
         lock. Only jobs of the same queue, task and priority that are first in their wait queues
         count."""
         for name in row.wants:
-            for line in self._lines[name].values():
-                first = self.by_job[next(iter(line))]
+            for wait_queue in self._wait_queues[name].values():
+                head = self.by_job[next(iter(wait_queue))]
                 if (
-                    len(first.locks) > 1
-                    and first.place < row.place
-                    and _unsplit(first.lane) == _unsplit(row.lane)
-                    and self.is_first(first)
+                    len(head.locks) > 1
+                    and head.place < row.place
+                    and _unsplit(head.lane) == _unsplit(row.lane)
+                    and self.is_first(head)
                 ):
-                    yield first
+                    yield head
 
     def set_back(self, shift: Shift) -> None:
         """Do nothing, because wait queues have no timestamps."""
 
     def check(self) -> None:
-        standing = sum(len(row.wants) for row in self.by_job.values() if row.place)
-        lines = [line for lines in self._lines.values() for line in lines.values()]
-        assert standing == sum(map(len, lines)), "the lock wait queues are wrong"
-        for line in lines:
-            places = [self.by_job[job_id].place for job_id in line]
-            assert places == sorted(places), "a lock wait queue is out of order"
+        queued = sum(len(row.wants) for row in self.by_job.values() if row.place)
+        wait_queues = [
+            wait_queue
+            for wait_queues in self._wait_queues.values()
+            for wait_queue in wait_queues.values()
+        ]
+        assert queued == sum(map(len, wait_queues)), "the lock wait queues are wrong"
+        for wait_queue in wait_queues:
+            positions = [self.by_job[job_id].place for job_id in wait_queue]
+            assert positions == sorted(positions), "a lock wait queue is out of order"
 
 
 def _unsplit(lane: Lane) -> Lane:
     """Return a wait queue's (queue, task, priority) without the task suffix that gives some jobs a
     separate wait queue: see `lock_handover`."""
     queue, name, priority = lane
-    return queue, name.partition(APART)[0], priority
+    return queue, name.partition(SUFFIX_SEPARATOR)[0], priority

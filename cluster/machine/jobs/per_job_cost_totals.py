@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import Shift
     from cluster.machine.workers.table import WorkerRow
 
-NOTHING = Spent()
+ZERO_COST = Spent()
 USES_KEPT_MAX = 50  # the latest attempts of each job
 WASTED = ("failed", "timeout", "lost", "released")  # outcomes after which the work is repeated
 
@@ -55,8 +55,8 @@ class Spending(dict[int, SpentByJob]):
     def put_use(self, job_id: int, use: Use) -> None:
         """Record an attempt's resource use, replacing an earlier report for the same attempt."""
         row = self.of(job_id)
-        before = [each for each in row.uses if each.attempt != use.attempt]
-        self[job_id] = replace(row, uses=(*before[1 - USES_KEPT_MAX :], use))
+        other_uses = [each for each in row.uses if each.attempt != use.attempt]
+        self[job_id] = replace(row, uses=(*other_uses[1 - USES_KEPT_MAX :], use))
 
     def set_back(self, shift: Shift) -> None:
         """Do nothing, because costs have no timestamps."""
@@ -70,7 +70,7 @@ def slotless_ms(uses: tuple[Use, ...], attempt: int) -> int:
     return uses[-1].slotless_ms if uses and uses[-1].attempt == attempt else 0
 
 
-def slots_shared(state: State, worker: WorkerRow) -> dict[int, int]:
+def estimate_slotless_ms(state: State, worker: WorkerRow) -> dict[int, int]:
     """Estimate the time without a slot for attempts that end without a report from their worker.
 
     If the worker had more attempts than slots, concurrent attempts are assumed to have shared the
@@ -78,31 +78,33 @@ def slots_shared(state: State, worker: WorkerRow) -> dict[int, int]:
     each attempt had its own. From level 11 on, it is computed once per batch and includes
     cancelled attempts that are still stopping.
     """
-    if (known := state.slotless_ms.get(worker.id)) is not None:
-        return known
+    if (cached := state.slotless_ms.get(worker.id)) is not None:
+        return cached
     slots, tables = worker.spec.slots, state.tables
     ids, stopping = worker.running, dict[int, int]()
     if state.level >= LEVEL_11:
-        stopping = tables.stopping.at_worker(worker.id)
-    shared: dict[int, int] = {}
+        stopping = tables.stopping.attempts_on_worker(worker.id)
+    slotless_by_start: dict[int, int] = {}
     if len(ids) + len(stopping) > slots and worker.id in tables.workers.rates:
         jobs = [job for job in map(tables.jobs.row, ids) if job is not None]
         jobs += [tables.stopping.by_job[job_id].letter.job for job_id in stopping]
-        shared = _slotless_ms(Counter(job.started_ms for job in jobs), slots, state.now_ms)
+        slotless_by_start = _slotless_ms(
+            Counter(job.started_ms for job in jobs), slots, state.now_ms
+        )
     if state.level >= LEVEL_11:
-        state.slotless_ms[worker.id] = shared
-    return shared
+        state.slotless_ms[worker.id] = slotless_by_start
+    return slotless_by_start
 
 
-def _slotless_ms(began: Counter[int], slots: int, now_ms: int) -> dict[int, int]:
-    shared: dict[int, int] = {}
-    running, until_ms, had_us = began.total(), now_ms, 0
-    for started_ms in sorted(began, reverse=True):
+def _slotless_ms(start_counts: Counter[int], slots: int, now_ms: int) -> dict[int, int]:
+    slotless_by_start: dict[int, int] = {}
+    running, until_ms, slot_time_us = start_counts.total(), now_ms, 0
+    for started_ms in sorted(start_counts, reverse=True):
         took_us = max(until_ms - started_ms, 0) * 1_000
-        had_us += took_us * min(slots, running) // running
-        shared[started_ms] = max(now_ms - started_ms, 0) - had_us // 1_000
-        running, until_ms = running - began[started_ms], started_ms
-    return shared
+        slot_time_us += took_us * min(slots, running) // running
+        slotless_by_start[started_ms] = max(now_ms - started_ms, 0) - slot_time_us // 1_000
+        running, until_ms = running - start_counts[started_ms], started_ms
+    return slotless_by_start
 
 
 def record_slotless_time(state: State, job: Job, slotless_ms: int) -> None:
@@ -127,14 +129,14 @@ def charge_failed_attempt(
         if (
             worker is not None
             and state.level >= LEVEL_11
-            and (without_ms := slots_shared(state, worker).get(job.started_ms))
+            and (estimated_ms := estimate_slotless_ms(state, worker).get(job.started_ms))
         ):
-            record_slotless_time(state, job, without_ms)
+            record_slotless_time(state, job, estimated_ms)
         spending = state.tables.spending
         row = spending.of(job.id)
         took_ms = state.now_ms - job.started_ms - slotless_ms(row.uses, job.attempt)
         spent = rate.spent(took_ms, is_wasted=is_wasted)
-        spending[job.id] = replace(row, spent=(row.spent or NOTHING) + spent)
+        spending[job.id] = replace(row, spent=(row.spent or ZERO_COST) + spent)
 
 
 def with_spent(tables: Tables, finished: Finished, *, is_dead: bool = False) -> Finished:
@@ -144,7 +146,7 @@ def with_spent(tables: Tables, finished: Finished, *, is_dead: bool = False) -> 
     return finished if row is None else replace(finished, spent=row.spent, uses=row.uses)
 
 
-def of_last(tables: Tables, jobs: Sequence[Job], now_ms: int) -> list[Spent | None]:
+def attempt_costs(tables: Tables, jobs: Sequence[Job], now_ms: int) -> list[Spent | None]:
     """Return the cost of each running job's attempt if it ends now. Jobs that started together on
     one worker share the result."""
     rates, attempts = tables.workers.rates, [(job.worker_id, job.started_ms) for job in jobs]
@@ -160,13 +162,13 @@ def complete(tables: Tables, finished: list[Finished], count: int) -> None:
     """Add the total cost to the last `count` entries of `finished`, which have just completed."""
     rates, spending = tables.workers.rates, tables.spending
     start = len(finished) - count
-    for at, each in enumerate(finished[start:], start):
-        job = each.job
+    for index, entry in enumerate(finished[start:], start):
+        job = entry.job
         rate, row = rates.get(job.worker_id), spending.pop(job.id, None)
         spent, uses = (None, ()) if row is None else (row.spent, row.uses)
         if rate is not None:
-            took_ms = each.finished_ms - job.started_ms
-            last = rate.spent(took_ms - slotless_ms(uses, job.attempt) if uses else took_ms)
-            spent = last if spent is None else spent + last
+            took_ms = entry.finished_ms - job.started_ms
+            attempt_cost = rate.spent(took_ms - slotless_ms(uses, job.attempt) if uses else took_ms)
+            spent = attempt_cost if spent is None else spent + attempt_cost
         if spent is not None or uses:
-            finished[at] = replace(each, spent=spent, uses=uses)
+            finished[index] = replace(entry, spent=spent, uses=uses)

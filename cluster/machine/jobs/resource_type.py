@@ -55,25 +55,25 @@ if TYPE_CHECKING:
 IDS_SHOWN_MAX = 20
 
 
-def jobs_named(job_ids: list[int]) -> str:
+def jobs_audit_target(job_ids: list[int]) -> str:
     more = ", ..." if len(job_ids) > IDS_SHOWN_MAX else ""
     return f"jobs {', '.join(map(str, job_ids[:IDS_SHOWN_MAX]))}{more}"
 
 
 def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     if not isinstance(command, ChangeJob):
-        return jobs_named(command.job_ids), None
+        return jobs_audit_target(command.job_ids), None
     job = state.tables.jobs.get(command.job_id)
-    shown = job and {
+    details = job and {
         "queue": job.spec_row.spec.queue,
         "priority": job.spec_row.spec.priority,
         "run_at_ms": job.run_at_ms,
         "payload_crc32": zlib.crc32(job.payload),
     }
-    return jobs_named([command.job_id]), shown
+    return jobs_audit_target([command.job_id]), details
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a deleted tenant's relays, idle queues and leftover unique keys. Such a key would give
     a new tenant of that name an old job in place of a new one."""
     yield from forget_relays(state, tenant, effects)
@@ -160,7 +160,7 @@ RESOURCE_TYPE = ResourceType(
         "jobs.submit_and_cancel",
     ),
     audit_view=_audit_view,
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={
         Rejected.UNKNOWN_JOB: ("unknown_job", "no job has this id"),
         Rejected.STALE_ATTEMPT: (

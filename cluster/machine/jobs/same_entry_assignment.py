@@ -67,7 +67,7 @@ def _assign_to_worker(state: State, worker_id: int, ids: list[int], effects: Eff
 def note_follow_ups(state: State, effects: Effects, ready_from: int) -> None:
     """Record the jobs that became ready because others ended.
     Jobs that were created in bulk are left to the dispatcher."""
-    state.next_jobs += operations.ready_individually(state, effects, ready_from)
+    state.unblocked_jobs += operations.ready_individually(state, effects, ready_from)
 
 
 @reduces(AssignNext)
@@ -76,16 +76,16 @@ def assign_next(state: State, command: AssignNext, effects: Effects) -> Result:
     if worker is None:
         return Rejected.UNKNOWN_WORKER
     queues, tasks = worker.spec.queues, worker.spec.tasks
-    wanted = [
+    candidates = [
         job_id
-        for job_id in state.next_jobs
+        for job_id in state.unblocked_jobs
         if (job := live.row(job_id)) is not None
         and job.state == lifecycle.READY
         and job.spec_row.lane[1] in tasks
         and (job.spec_row.lane[0] in queues or "*" in queues)
     ][: command.count]
-    result = assign_jobs(state, AssignJobs(command.worker_id, wanted), effects)
+    result = assign_jobs(state, AssignJobs(command.worker_id, candidates), effects)
     if not isinstance(result, Settled):
         return result
-    state.next_jobs = [job_id for job_id in state.next_jobs if job_id not in wanted]
-    return AssignedIds([job_id for job_id in wanted if job_id not in result.refused])
+    state.unblocked_jobs = [job_id for job_id in state.unblocked_jobs if job_id not in candidates]
+    return AssignedIds([job_id for job_id in candidates if job_id not in result.refused])

@@ -10,7 +10,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
 from cluster.machine.commands import (
-    FOLLOWING,
+    IN_ORDER_POLICIES,
     ON_CONFLICT_REJECT,
     ON_CONFLICT_REPLACE,
     CancelJobs,
@@ -23,21 +23,21 @@ from cluster.machine.durable import steps_kept_on_retry
 from cluster.machine.durable.cleanup_on_cancel import (
     ask_to_stop,
     begin_clean_up,
-    cleans_up,
-    must_report,
+    cancel_awaits_report,
+    would_clean_up,
 )
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, extra_of
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
-from cluster.machine.jobs.keys.in_order_and_debounce import submit_following, take_place
+from cluster.machine.jobs.keys.in_order_and_debounce import replace_waiting_job, submit_in_order
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 
-CREATED_AT_ONCE = 200  # groups, or jobs with unique keys, between yields
-CANCELLED_AT_ONCE = 500
-ROWS_AT_ONCE = 1_000  # yield after a mixed group that is larger than this
+CREATIONS_PER_YIELD = 200  # groups, or jobs with unique keys, between yields
+CANCELLATIONS_PER_YIELD = 500
+ROWS_PER_YIELD = 1_000  # yield after a mixed group that is larger than this
 
 
 @reduces(SubmitJobs)
@@ -69,11 +69,11 @@ def _submit_in_steps(state: State, command: SubmitJobs, effects: Effects) -> Ste
     first_id = state.next_job_id
     ids: list[int] | None = None
     for count, group in enumerate(command.groups, 1):
-        if count % CREATED_AT_ONCE == 0:
+        if count % CREATIONS_PER_YIELD == 0:
             yield
         if group.unique_keys is None:
             created = create_group(state, group, effects)
-            if len(created) > ROWS_AT_ONCE and isinstance(group, MixedGroup):
+            if len(created) > ROWS_PER_YIELD and isinstance(group, MixedGroup):
                 yield
             if ids is not None:
                 ids.extend(created)
@@ -95,7 +95,7 @@ def _create_unique(state: State, group: JobGroup, ids: list[int], effects: Effec
     refused)."""
     assert group.unique_keys is not None
     for count, (key, payload) in enumerate(zip(group.unique_keys, group.payloads, strict=True), 1):
-        if count % CREATED_AT_ONCE == 0:
+        if count % CREATIONS_PER_YIELD == 0:
             yield
         ids.append(_create_one_unique(state, group, key, payload, effects))
 
@@ -105,33 +105,35 @@ def _create_one_unique(
 ) -> int:
     # the API refuses dependencies with FOLLOWING
     is_linked = bool(getattr(group, "depends_on", ()))
-    if key and group.on_conflict in FOLLOWING and not is_linked:
-        return submit_following(state, group, key, payload, effects)
-    held = state.tables.uniques.get(key) if key else None
-    if held is not None:
+    if key and group.on_conflict in IN_ORDER_POLICIES and not is_linked:
+        return submit_in_order(state, group, key, payload, effects)
+    unique_record = state.tables.uniques.get(key) if key else None
+    if unique_record is not None:
         if group.on_conflict == ON_CONFLICT_REJECT:
             return 0
         if group.on_conflict != ON_CONFLICT_REPLACE:
-            return held.job_id
-        old = state.tables.jobs.row(held.job_id)
+            return unique_record.job_id
+        old = state.tables.jobs.row(unique_record.job_id)
         if old is not None:
-            is_in_line = state.tables.dependents.before(old.id) > 0
+            has_predecessor = state.tables.dependents.predecessor(old.id) > 0
             is_running = old.state == lifecycle.RUNNING or steps_kept_on_retry.has_begun(
                 state, old.id
             )
             if (
                 is_running
-                or (is_in_line and is_linked)
-                or key.endswith(unique_and_idempotency_keys.CACHED)
+                or (has_predecessor and is_linked)
+                or key.endswith(unique_and_idempotency_keys.CACHE_KEY_SUFFIX)
             ):
                 # Never replace a started job, a queued one by a job with dependencies, or a job
                 # whose result other callers share.
-                return held.job_id
+                return unique_record.job_id
             cancel_one(state, old, "replaced", effects)
-            if is_in_line:
-                return take_place(state, group, key, payload, old.id, effects)
-    one = JobGroup(group.spec, [payload], group.run_at_ms, group.expires_at_ms, group.deadline_ms)
-    job_id = create_group(state, one, effects)[0]
+            if has_predecessor:
+                return replace_waiting_job(state, group, key, payload, old.id, effects)
+    single_job = JobGroup(
+        group.spec, [payload], group.run_at_ms, group.expires_at_ms, group.deadline_ms
+    )
+    job_id = create_group(state, single_job, effects)[0]
     if key:
         job = state.mutable_job(job_id)
         assert job is not None
@@ -148,24 +150,30 @@ def _running_ids(rows: Iterable[Job | None]) -> set[int]:
 def _cleaning_up(state: State, job_ids: list[int]) -> set[int]:
     """Return the jobs among these whose functions run clean-up steps when they are cancelled."""
     functions = state.tables.functions.by_job
-    return {i for i in job_ids if i in functions and cleans_up(state, i)} if functions else set()
+    return (
+        {i for i in job_ids if i in functions and would_clean_up(state, i)} if functions else set()
+    )
 
 
 def _calls_to_stop(state: State, job_ids: list[int]) -> set[int]:
     """Return the running calls among these jobs that may still complete and then need
     compensation."""
-    return {i for i in job_ids if must_report(state, i)} if len(state.tables.callers) else set()
+    return (
+        {i for i in job_ids if cancel_awaits_report(state, i)}
+        if len(state.tables.callers)
+        else set()
+    )
 
 
 @reduces(CancelJobs)
 def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
-    undo_log.writes_to = command.undo_id
-    for start in range(0, len(command.job_ids), CANCELLED_AT_ONCE):
+    undo_log.current_entry_id = command.undo_id
+    for start in range(0, len(command.job_ids), CANCELLATIONS_PER_YIELD):
         if start:
             yield
-        some = command.job_ids[start : start + CANCELLED_AT_ONCE]
-        codes += yield from _cancel(state, replace(command, job_ids=some), effects)
+        chunk = command.job_ids[start : start + CANCELLATIONS_PER_YIELD]
+        codes += yield from _cancel(state, replace(command, job_ids=chunk), effects)
     return PerJob(codes)
 
 
@@ -173,13 +181,13 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
 def _cancel(state: State, command: CancelJobs, effects: Effects) -> Steps[list[int]]:
     """Record jobs in the undo log and cancel them. Return a result code for each job."""
     ids, undo_log = command.job_ids, state.tables.undo_log
-    jobs = state.own_all(ids)
-    cleaning = _cleaning_up(state, ids) | _calls_to_stop(state, ids)
+    jobs = state.mutable_jobs(ids)
+    cleaning_up = _cleaning_up(state, ids) | _calls_to_stop(state, ids)
     if command.undo_id:  # A cancellation that runs clean-up steps cannot be undone.
-        has_begun = _running_ids(jobs) if command.only_pending else ()
-        live = {job.id: job for job in jobs if job is not None and job.id not in has_begun}
-        yield from undo_log.keep_live(state, [live[i] for i in live if i not in cleaning])
-    return _cancel_rows(state, command, jobs, cleaning, effects)
+        running_ids = _running_ids(jobs) if command.only_pending else ()
+        live = {job.id: job for job in jobs if job is not None and job.id not in running_ids}
+        yield from undo_log.record_live(state, [live[i] for i in live if i not in cleaning_up])
+    return _cancel_rows(state, command, jobs, cleaning_up, effects)
 
 
 @bulk_fast_paths.cancel_rows.with_fallback
@@ -188,16 +196,16 @@ def _cancel_rows(
 ) -> list[int]:
     """Cancel the command's jobs. Those in `cleaning` must first clean up or report."""
     codes, calls = list[int](), _calls_to_stop(state, sorted(cleaning))
-    has_begun = _running_ids(jobs) if command.only_pending else ()
+    running_ids = _running_ids(jobs) if command.only_pending else ()
     for job_id, job in zip(command.job_ids, jobs, strict=True):
         if job is None or lifecycle.is_finished(job.state):
-            known = 0 < job_id < state.next_job_id
-            codes.append(int(Rejected.FINISHED if known else Rejected.UNKNOWN_JOB))
+            was_created = 0 < job_id < state.next_job_id
+            codes.append(int(Rejected.FINISHED if was_created else Rejected.UNKNOWN_JOB))
             continue
-        if job_id in has_begun:
+        if job_id in running_ids:
             codes.append(int(Rejected.NOT_READY))
             continue
-        if job_id in calls and not cleans_up(state, job_id):
+        if job_id in calls and not would_clean_up(state, job_id):
             ask_to_stop(state, job, effects)
         elif job_id not in cleaning or not begin_clean_up(state, job, command.reason, effects):
             cancel_one(state, job, command.reason, effects)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
 from cluster.machine.jobs.job_changes import version_of
-from cluster.machine.jobs.keys.limit_key_table import asks_of
+from cluster.machine.jobs.keys.limit_key_table import subject_costs
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.locks import Lock
@@ -26,30 +26,30 @@ def version(state: State, job_id: int) -> int:
 
 def waits_for(state: State, job_id: int) -> tuple[int, ...]:
     """Return the jobs that must complete before this one."""
-    return state.tables.dependents.open_of(job_id)
+    return state.tables.dependents.open_dependencies(job_id)
 
 
-def is_dead_before(state: State, job_id: int) -> bool:
+def is_behind_dead_letter(state: State, job_id: int) -> bool:
     """Return whether the job is queued behind a dead letter, which must be retried or purged
     first."""
-    return state.tables.dependents.before(job_id) in state.tables.dead
+    return state.tables.dependents.predecessor(job_id) in state.tables.dead
 
 
 def limits_of(state: State, view: JobView) -> list[Demand]:
     """Return all limits that apply to this job."""
     lane = view.spec.queue, view.spec.name
-    return demands(state.tables, lane) + key_demands(state.tables, asks_of(view.keys))
+    return demands(state.tables, lane) + key_demands(state.tables, subject_costs(view.keys))
 
 
-def takes_place(state: State, view: JobView) -> bool:
+def has_concurrency_limit(state: State, view: JobView) -> bool:
     """Return whether the job counts against a concurrency limit, so that others may wait for it."""
     return any(demand.limit.concurrency for demand in limits_of(state, view))
 
 
-def held_by(state: State, view: JobView, now_ms: int) -> list[Demand]:
+def blocking_limits(state: State, view: JobView, now_ms: int) -> list[Demand]:
     """Return the limits that block this job now."""
-    asked = limits_of(state, view)
-    return [demand for demand in asked if not demand.headroom(state.tables, now_ms * MS_NS)]
+    limit_demands = limits_of(state, view)
+    return [demand for demand in limit_demands if not demand.headroom(state.tables, now_ms * MS_NS)]
 
 
 def opens_ms(state: State, demand: Demand) -> int:
@@ -61,19 +61,19 @@ def opens_ms(state: State, demand: Demand) -> int:
     return -(-limit.opens_ns(state.tables.starts.free_ns(subject, limit.rate), cost) // MS_NS)
 
 
-def soonest_ms(state: State, view: JobView, before: int) -> int:
-    """Return the earliest start that rate limits allow for this job, behind `before` similar
+def earliest_start_ms(state: State, view: JobView, jobs_ahead: int) -> int:
+    """Return the earliest start that rate limits allow for this job, behind `jobs_ahead` similar
     jobs."""
-    tables, found = state.tables, 0
+    tables, start_ms = state.tables, 0
     for limit, subject, _, cost in limits_of(state, view):
         free_ns = max(tables.starts.free_ns(subject, limit.rate), state.now_ms * MS_NS)
-        free_ns += before * cost * limit.rate.interval_ns
-        found = max(found, -(-limit.opens_ns(free_ns, cost) // MS_NS))
-    return found
+        free_ns += jobs_ahead * cost * limit.rate.interval_ns
+        start_ms = max(start_ms, -(-limit.opens_ns(free_ns, cost) // MS_NS))
+    return start_ms
 
 
 def taken_locks(state: State, job_id: int) -> list[Lock]:
     """Return the locks that the job needs and that have too few free places."""
-    turn, locks = state.tables.lock_queues.get(job_id), state.tables.locks
-    wants = turn.wants.items() if turn is not None else ()
-    return [locks.by_name[name] for name, places in wants if not locks.has_room(name, places)]
+    lock_row, locks = state.tables.lock_queues.get(job_id), state.tables.locks
+    wants = lock_row.wants.items() if lock_row is not None else ()
+    return [locks.by_name[name] for name, permits in wants if not locks.has_room(name, permits)]

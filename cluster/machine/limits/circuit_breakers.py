@@ -16,11 +16,15 @@ from typing import TYPE_CHECKING, Any, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.access.tenant_task_names import all_tasks, audited_name, own_task
+from cluster.machine.access.tenant_task_names import (
+    audited_name,
+    tenant_task_name,
+    tenant_task_prefix,
+)
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, full_text
+from cluster.machine.base.tenant_table_shares import Usage, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.limits.table import MS_NS, Limit, Name, Rate, Subject, Value
 from cluster.schedule_timing_types import Count, Ms
@@ -87,15 +91,15 @@ class Breakers(Rows[Subject, Breaker]):
         self.open: dict[Subject, Breaker] = {}
         self.probes: dict[int, list[Subject]] = {}
         self.usage = Usage()
-        self._of_owner: dict[str, dict[Subject, None]] = {}  # in the order of `_rows`
+        self._by_owner: dict[str, dict[Subject, None]] = {}  # in the order of `_rows`
 
     def make_room(self, state: State, subject: Subject) -> bool:
         """Return whether there is room for a new breaker. If the table is full, evict the owner's
         breaker with the oldest last failure, provided that it is closed."""
         if self.usage.has_room(state, subject.owner, 1, limit=BREAKERS_MAX, share=BREAKERS_SHARE):
             return True
-        own = self._of_owner.get(subject.owner, {})
-        oldest = next(iter(own if state.level >= LEVEL_12 else self._rows), None)
+        owner_breakers = self._by_owner.get(subject.owner, {})
+        oldest = next(iter(owner_breakers if state.level >= LEVEL_12 else self._rows), None)
         if oldest is None or oldest in self.open:
             return False
         self.drop(oldest)
@@ -108,7 +112,7 @@ class Breakers(Rows[Subject, Breaker]):
         self.drop(row.subject)
         self._rows[row.subject] = row
         self.usage.add(owner := row.subject.owner)
-        self._of_owner.setdefault(owner, {})[row.subject] = None
+        self._by_owner.setdefault(owner, {})[row.subject] = None
         if row.opened_ms:
             self.open[row.subject] = row
         if row.probe_id:
@@ -120,16 +124,16 @@ class Breakers(Rows[Subject, Breaker]):
             return
         self.open.pop(subject, None)
         self.usage.add(owner := subject.owner, -1)
-        del self._of_owner[owner][subject]
-        if not self._of_owner[owner]:
-            del self._of_owner[owner]
+        del self._by_owner[owner][subject]
+        if not self._by_owner[owner]:
+            del self._by_owner[owner]
         if row.probe_id:
-            tries = self.probes[row.probe_id]
-            tries.remove(subject)
-            if not tries:
+            probed_subjects = self.probes[row.probe_id]
+            probed_subjects.remove(subject)
+            if not probed_subjects:
                 del self.probes[row.probe_id]
 
-    def try_with(self, subject: Subject, job_id: int) -> None:
+    def start_probe(self, subject: Subject, job_id: int) -> None:
         """Record that this job is the breaker's probe."""
         self.put(replace(self._rows[subject], probe_id=job_id))
 
@@ -140,19 +144,21 @@ class Breakers(Rows[Subject, Breaker]):
     def check(self) -> None:
         rows = self._rows.values()
         assert self.open == {row.subject: row for row in rows if row.opened_ms}, "wrong open index"
-        tries = sorted((row.probe_id, row.subject) for row in rows if row.probe_id)
-        indexed = sorted((job_id, each) for job_id, some in self.probes.items() for each in some)
-        assert tries == indexed, "the index of probes is wrong"
+        probes = sorted((row.probe_id, row.subject) for row in rows if row.probe_id)
+        indexed = sorted(
+            (job_id, each) for job_id, subjects in self.probes.items() for each in subjects
+        )
+        assert probes == indexed, "the index of probes is wrong"
         assert all(row.in_a_row or row.opened_ms for row in rows), "an empty breaker is stored"
 
 
-def _watched(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | None]]:
+def _breakers_of(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | None]]:
     """Yield the breakers that this job may open or close, each with the limit that configures
     it."""
     name, limits = job.spec_row.spec.name, tables.limits
     names = [name]
-    if limits.knows_tenants and (own := own_task(job.spec_row.lane)):
-        names.append(own)
+    if limits.knows_tenants and (tenant_task := tenant_task_name(job.spec_row.lane)):
+        names.append(tenant_task)
     for subject, limit in (
         *((Subject("task", each), limits.tasks.get(each)) for each in names),
         *((each, limits.of_key(each)) for each, _ in tables.job_keys.asks(job.id)),
@@ -165,8 +171,8 @@ def _watched(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | None]]
 def fail_by_outage(state: State, job: Job) -> bool:
     """Count an outage failure against a running job's breakers. Returns whether one of them is
     open, in which case the job is held back."""
-    table, now_ns, is_held = state.tables.breakers, state.now_ms * MS_NS, False
-    for subject, rule in [*_watched(state.tables, job)]:
+    table, now_ns, is_open = state.tables.breakers, state.now_ms * MS_NS, False
+    for subject, rule in [*_breakers_of(state.tables, job)]:
         row = table.find(subject)
         if row is None:
             if not table.make_room(state, subject):
@@ -176,16 +182,16 @@ def fail_by_outage(state: State, job: Job) -> bool:
         if row.opened_ms:
             if row.probe_id == job.id:
                 row = replace(row, probe_id=0)
-                _pause(state, row, now_ns)
+                _delay_next_probe(state, row, now_ns)
         elif rule is not None and row.in_a_row >= rule.breaker:
             row = replace(row, opened_ms=state.now_ms, probe_ms=rule.probe_ms or PROBE_MS)
-            _pause(state, row, now_ns)
+            _delay_next_probe(state, row, now_ns)
         table.put(row)
-        is_held = is_held or row.opened_ms > 0
-    return is_held
+        is_open = is_open or row.opened_ms > 0
+    return is_open
 
 
-def _pause(state: State, row: Breaker, now_ns: int) -> None:
+def _delay_next_probe(state: State, row: Breaker, now_ns: int) -> None:
     """Make the next probe wait for a full pause."""
     state.tables.starts.forget(row.subject)
     state.tables.starts.record(row.subject, row.limit.rate, 1, now_ns)
@@ -194,15 +200,15 @@ def _pause(state: State, row: Breaker, now_ns: int) -> None:
 
 def deferred_until_ms(state: State, job: Job) -> int:
     """Return the time at which a job that an open breaker held back is due again."""
-    opened = [state.tables.breakers.open.get(each) for each, _ in _watched(state.tables, job)]
+    opened = [state.tables.breakers.open.get(each) for each, _ in _breakers_of(state.tables, job)]
     pauses = [row.probe_ms for row in opened if row is not None]
     return state.now_ms + max(pauses, default=0) + DEFER_MS
 
 
-def succeed(state: State, job: Job) -> None:
+def record_success(state: State, job: Job) -> None:
     """Reset the breakers of a job that completed. Only its probe job closes an open breaker."""
     table = state.tables.breakers
-    for subject, _ in [*_watched(state.tables, job)]:
+    for subject, _ in [*_breakers_of(state.tables, job)]:
         row = table.find(subject)
         if row is not None and (not row.opened_ms or row.probe_id == job.id):
             _close(state, row)
@@ -230,8 +236,8 @@ def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
     """Open or close a breaker manually. Opening an open breaker changes nothing. A manually opened
     breaker also closes when a probe succeeds."""
     table, limits = state.tables.breakers, state.tables.limits
-    counted = Subject(command.kind, command.name, command.value)
-    subject = breaker_of(counted)
+    limit_subject = Subject(command.kind, command.name, command.value)
+    subject = breaker_of(limit_subject)
     row = table.find(subject) or Breaker(subject.name, subject.value)
     if not command.is_open:
         if row.in_a_row or row.opened_ms:
@@ -239,28 +245,30 @@ def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
     elif not row.opened_ms:
         if table.find(subject) is None and not table.make_room(state, subject):
             return Rejected.FULL
-        rule = limits.find(counted) if command.kind == "task" else limits.of_key(counted)
+        rule = (
+            limits.find(limit_subject) if command.kind == "task" else limits.of_key(limit_subject)
+        )
         pause_ms = (rule.probe_ms if rule is not None else 0) or PROBE_MS
         row = replace(row, opened_ms=state.now_ms, probe_ms=pause_ms, note=command.note)
         table.put(row)
-        _pause(state, row, state.now_ms * MS_NS)
-    effects.limits_changed.append(limits.find(counted))
+        _delay_next_probe(state, row, state.now_ms * MS_NS)
+    effects.limits_changed.append(limits.find(limit_subject))
     return DONE
 
 
 def _audit_view(state: State, command: SetBreaker) -> tuple[str, Any]:
     subject = Subject(command.kind, command.name, command.value)
     row = state.tables.breakers.find(breaker_of(subject))
-    shown = {"opened_ms": row.opened_ms, "note": row.note} if row is not None else None
-    return f"breaker of {audited_name(state, ' '.join(subject).strip())}", shown
+    details = {"opened_ms": row.opened_ms, "note": row.note} if row is not None else None
+    return f"breaker of {audited_name(state, ' '.join(subject).strip())}", details
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    tasks = all_tasks(state, tenant)
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    task_prefix = tenant_task_prefix(state, tenant)
     for row in [*state.tables.breakers.rows()]:
         if row.value and row.name.startswith(f"{tenant}."):  # a key's breaker: tasks have no value
             command = SetBreaker("key", row.name, row.value, is_open=False)
-        elif row.name.startswith(tasks):
+        elif row.name.startswith(task_prefix):
             command = SetBreaker("task", row.name, "", is_open=False)
         else:
             continue
@@ -275,11 +283,13 @@ RESOURCE_TYPE = ResourceType(
     audited={SetBreaker: "change"},
     audit_view=_audit_view,
     of_tenants=("breaker of task", "breaker of key"),
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={
         Rejected.FULL: (
             "conflict",
-            full_text("circuit breakers", BREAKERS_MAX, BREAKERS_SHARE, "Close one first."),
+            table_full_message(
+                "circuit breakers", BREAKERS_MAX, BREAKERS_SHARE, "Close one first."
+            ),
         )
     },
 )

@@ -32,7 +32,7 @@ from cluster.schedule_timing_types import Ms
 if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import Shift
 
-LATE_NS = 100 * MS_NS  # or one interval; a start that is later than this is not caught up
+CATCH_UP_MAX_NS = 100 * MS_NS  # or one interval; a start that is later than this is not caught up
 
 
 class Owed(Struct, array_like=True, frozen=True, gc=False):
@@ -65,28 +65,30 @@ class Debt(NamedTuple):
 
     @property
     def late_max_ns(self) -> int:
-        return max(self.interval_ns, LATE_NS) if self.recent else 0
+        return max(self.interval_ns, CATCH_UP_MAX_NS) if self.recent else 0
 
-    def is_of(self, rate: Rate) -> bool:
+    def matches_rate(self, rate: Rate) -> bool:
         return self.interval_ns == rate.interval_ns and self.tolerance_ns == rate.tolerance_ns
 
     def next_ns(self, rate: Rate) -> int:
         """Return the earliest time of the next start under this rate."""
-        next_ns = self.free_ns - self.early_ns if self.is_of(rate) else self.free_ns_under(rate)
+        next_ns = (
+            self.free_ns - self.early_ns if self.matches_rate(rate) else self.free_ns_under(rate)
+        )
         if rate.is_single and len(self.recent) >= rate.count:
             after_ms = rate.period_ms + LATENESS_MS  # a margin, because delivery times vary
             next_ns = max(next_ns, (self.recent[-rate.count] + after_ms) * MS_NS)
         return next_ns
 
-    def after(self, before: Debt | None, rate: Rate, units: int, now_ns: int) -> Debt:
+    def with_starts(self, previous: Debt | None, rate: Rate, units: int, now_ns: int) -> Debt:
         """Return this limiter state with the `units` new starts added to `recent`. If they came
         late, set `early_ns` so that the next start can make up for the delay."""
         early_ns, recent = 0, (self.started_ms,) * min(units, rate.count)
-        if before is not None:
-            recent = (*before.recent, *recent)[-rate.count :]
-            late_max_ns = before.late_max_ns
-            if before.is_of(rate) and now_ns - before.next_ns(rate) <= late_max_ns:
-                due_ns = max(before.free_ns - before.early_ns, now_ns - late_max_ns)
+        if previous is not None:
+            recent = (*previous.recent, *recent)[-rate.count :]
+            late_max_ns = previous.late_max_ns
+            if previous.matches_rate(rate) and now_ns - previous.next_ns(rate) <= late_max_ns:
+                due_ns = max(previous.free_ns - previous.early_ns, now_ns - late_max_ns)
                 early_ns = max(self.free_ns - due_ns - units * rate.interval_ns, 0)
         return self._replace(early_ns=early_ns, recent=recent)
 
@@ -94,18 +96,18 @@ class Debt(NamedTuple):
         """Return when the debt would be paid off under a different rate, capped at one period of
         that rate. Only the time of the last start is known, so earlier starts count as late as
         possible."""
-        if not self.interval_ns or self.is_of(rate):
+        if not self.interval_ns or self.matches_rate(rate):
             return self.free_ns
         started_ns = self.started_ms * MS_NS
         owed_ns = self.free_ns - started_ns
         starts = -(-owed_ns // self.interval_ns)
         first_ago_ns = starts * self.interval_ns - owed_ns
         owed_ns = starts * rate.interval_ns - min(first_ago_ns, rate.interval_ns)
-        most_ns = rate.period_ms * MS_NS + rate.tolerance_ns - rate.interval_ns
-        return started_ns + min(owed_ns, most_ns, DEBT_MAX_NS)
+        cap_ns = rate.period_ms * MS_NS + rate.tolerance_ns - rate.interval_ns
+        return started_ns + min(owed_ns, cap_ns, DEBT_MAX_NS)
 
 
-class Starts:
+class RateLimiters:
     """The table of rate limiter states. Each start checks two old entries and drops those that are
     paid off. Changing a rate does not touch this table, because callers pass the current rate."""
 
@@ -114,7 +116,7 @@ class Starts:
 
     def __init__(self) -> None:
         self._debts: OrderedDict[Subject, Debt] = OrderedDict()
-        self.makes_up = False  # whether late starts are caught up, from level 11 on
+        self.catches_up = False  # whether late starts are caught up, from level 11 on
 
     def __len__(self) -> int:
         return len(self._debts)
@@ -140,25 +142,25 @@ class Starts:
     def record(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> bool:
         """Record `units` starts. Returns whether they were late enough that the next start may come
         much sooner than one interval from now."""
-        before = self._debts.get(subject)
-        reserved = self._add_debt(subject, rate, units, now_ns)
-        if self.makes_up and rate.is_single:
-            reserved = self._debts[subject] = reserved.after(before, rate, units, now_ns)
+        previous = self._debts.get(subject)
+        new_debt = self._add_debt(subject, rate, units, now_ns)
+        if self.catches_up and rate.is_single:
+            new_debt = self._debts[subject] = new_debt.with_starts(previous, rate, units, now_ns)
         self._debts.move_to_end(subject)
         for _ in range(2):
-            first, debt = next(iter(self._debts.items()))
+            oldest_subject, debt = next(iter(self._debts.items()))
             if debt.free_ns + debt.late_max_ns > now_ns:
-                self._debts.move_to_end(first)
+                self._debts.move_to_end(oldest_subject)
             else:
-                del self._debts[first]
-        if not reserved.early_ns:
+                del self._debts[oldest_subject]
+        if not new_debt.early_ns:
             return False
         expected_ns = now_ns + units * rate.interval_ns
-        return expected_ns - reserved.next_ns(rate) > LATENESS_MS * MS_NS
+        return expected_ns - new_debt.next_ns(rate) > LATENESS_MS * MS_NS
 
     def _add_debt(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> Debt:
-        before = self._debts.get(subject)
-        free_ns = 0 if before is None else before.free_ns_under(rate)
+        previous = self._debts.get(subject)
+        free_ns = 0 if previous is None else previous.free_ns_under(rate)
         owed_ns = max(free_ns - now_ns, 0) + units * rate.interval_ns
         free_ns = now_ns + min(max(owed_ns, 0), DEBT_MAX_NS)
         debt = Debt(free_ns, now_ns // MS_NS, rate.interval_ns, rate.tolerance_ns)
@@ -191,4 +193,4 @@ class Starts:
         assert all(debt.free_ns > 0 for debt in self._debts.values()), "a rate limiter has no time"
 
 
-RESOURCE_TYPE = ResourceType(name="start", level=LEVEL_6, tables=(Starts,))
+RESOURCE_TYPE = ResourceType(name="start", level=LEVEL_6, tables=(RateLimiters,))

@@ -16,12 +16,17 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
-from cluster.machine.access.tenant_task_names import OF_TENANT, all_tasks, audited_name, task_owner
+from cluster.machine.access.tenant_task_names import (
+    TENANT_SEPARATOR,
+    audited_name,
+    task_owner,
+    tenant_task_prefix,
+)
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import COUNT_MAX, Count, Ms
 
@@ -101,15 +106,15 @@ def rate_of(count: int, period_ms: int, burst: int) -> Rate:
     longer in return. At low rates jobs start one at a time, and `starts` catches up. Raises
     ValueError if the debt could exceed a year."""
     period_ns = period_ms * MS_NS
-    at_once = burst or 1 + max(count * LATENESS_MS // period_ms, count // LATE_SHARE)
-    spread = count if burst else count - at_once + 1
-    interval_ns = -(-period_ns // spread)
-    if at_once * interval_ns > DEBT_MAX_NS:
+    burst_size = burst or 1 + max(count * LATENESS_MS // period_ms, count // LATE_SHARE)
+    intervals = count if burst else count - burst_size + 1
+    interval_ns = -(-period_ns // intervals)
+    if burst_size * interval_ns > DEBT_MAX_NS:
         raise ValueError(
             "the burst of the rate limit is too large: at this rate it would take more than a "
             "year to refill"
         )
-    return Rate(count, period_ms, burst, interval_ns, at_once * interval_ns)
+    return Rate(count, period_ms, burst, interval_ns, burst_size * interval_ns)
 
 
 def rate_text(rate: Rate) -> str | None:
@@ -152,24 +157,24 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         order = (self.aging_ms, self.by_deadline, self.sticky_by)
         return not (any(options) or self.breaker or any(order))
 
-    def filled_in(self, each: Limit) -> Limit:
-        """Return this key value's limit with its unset options taken from `each`, the limit for all
-        values."""
+    def filled_in(self, fallback: Limit) -> Limit:
+        """Return this key value's limit with its unset options taken from `fallback`, the limit for
+        all values."""
         return replace(
             self,
-            concurrency=self.concurrency or each.concurrency,
-            rate=self.rate if self.rate.count else each.rate,
-            weight=self.weight or each.weight,
-            paused_ms=self.paused_ms or each.paused_ms,
-            note=self.note if self.paused_ms else each.note,
-            breaker=self.breaker or each.breaker,
-            probe_ms=self.probe_ms or each.probe_ms,
+            concurrency=self.concurrency or fallback.concurrency,
+            rate=self.rate if self.rate.count else fallback.rate,
+            weight=self.weight or fallback.weight,
+            paused_ms=self.paused_ms or fallback.paused_ms,
+            note=self.note if self.paused_ms else fallback.note,
+            breaker=self.breaker or fallback.breaker,
+            probe_ms=self.probe_ms or fallback.probe_ms,
         )
 
     @property
     def is_tenant_task_limit(self) -> bool:
         """Whether this limit applies to a task of one tenant."""
-        return self.kind == "task" and OF_TENANT in self.name
+        return self.kind == "task" and TENANT_SEPARATOR in self.name
 
     @property
     def has_key_rate_or_pause(self) -> bool:
@@ -187,8 +192,8 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         if not self.rate.count or not cost:
             return room
         step_ns = cost * self.rate.interval_ns
-        left_ns = max(self.rate.tolerance_ns - step_ns, 0) - max(free_ns - now_ns, 0)
-        return min(room, left_ns // step_ns + 1) if left_ns >= 0 else 0
+        slack_ns = max(self.rate.tolerance_ns - step_ns, 0) - max(free_ns - now_ns, 0)
+        return min(room, slack_ns // step_ns + 1) if slack_ns >= 0 else 0
 
     def opens_ns(self, free_ns: int, cost: int = 1) -> int:
         """Return the time at which the rate limit lets the next job start."""
@@ -230,16 +235,16 @@ class Limits(Rows[Subject, Limit]):
         self.tasks = PaginatedDict[str, Limit]()
         self.tenants: dict[str, Limit] = {}
         self.keys: Counter[str] = Counter()  # the number of limits on each key
-        self.own_tasks: dict[str, Limit] = {}  # limits on tasks of one tenant
+        self.tenant_tasks: dict[str, Limit] = {}  # limits on tasks of one tenant
         self.knows_tenants = True  # False before LEVEL_9
-        self._each: dict[str, Limit] = {}  # each key's limit for all values
+        self._for_all_values: dict[str, Limit] = {}  # each key's limit for all values
         # Whether a value's own limit inherits from the limit for all values (from LEVEL_7 on).
-        self.fills_in = False
-        self._filled_in: dict[Subject, Limit] = {}  # cache for `of_key`
+        self.inherits_options = False
+        self._merged: dict[Subject, Limit] = {}  # cache for `of_key`
         # Each key's concurrency limit per value, or 0 if some value has a limit of its own.
-        self.most: dict[str, int] = {}
+        self.key_concurrency: dict[str, int] = {}
         self.breakers = 0  # the number of limits with a circuit breaker
-        self.odd_keys = 0  # the number of key limits with a rate or a pause
+        self.keys_with_rate_or_pause = 0  # the number of key limits with a rate or a pause
         self.usage = Usage()
 
     def find(self, subject: Subject) -> Limit:
@@ -249,89 +254,93 @@ class Limits(Rows[Subject, Limit]):
         """Return the limit for one value of a key: its own, or else the one for all values."""
         if subject.name not in self.keys:
             return None
-        own, each = self._rows.get(subject), self._each.get(subject.name)
-        if own is None or each is None or not self.fills_in:
-            return own or each
-        found = self._filled_in.get(subject)
-        if found is None:
-            found = self._filled_in[subject] = own.filled_in(each)
-        return found
+        value_limit, fallback = self._rows.get(subject), self._for_all_values.get(subject.name)
+        if value_limit is None or fallback is None or not self.inherits_options:
+            return value_limit or fallback
+        merged = self._merged.get(subject)
+        if merged is None:
+            merged = self._merged[subject] = value_limit.filled_in(fallback)
+        return merged
 
-    def allows_one_more(self, places: Places, *, going: bool = False) -> bool:
+    def allows_one_more(self, usages: Places, *, count_uncommitted: bool = False) -> bool:
         """Return whether the concurrency limits of these key values allow one more job. Valid only
-        if no key limit has a rate or a pause. `going` also counts assignments that are not yet
-        committed."""
-        for place in places:
-            running = place.running + place.going if going else place.running
-            if running >= self.most.get(place.name, COUNT_MAX):
-                limit = self.of_key(place.subject)
+        if no key limit has a rate or a pause. `count_uncommitted` also counts assignments that are
+        not yet committed."""
+        for usage in usages:
+            running = usage.running + usage.going if count_uncommitted else usage.running
+            if running >= self.key_concurrency.get(usage.name, COUNT_MAX):
+                limit = self.of_key(usage.subject)
                 if limit is not None and 0 < limit.concurrency <= running:
                     return False
         return True
 
     def put(self, row: Limit) -> None:
-        before = len(self._rows)
+        rows_before = len(self._rows)
         old = self.find(row.subject)
         self.breakers += bool(row.breaker) - bool(old.breaker)
-        self.odd_keys += row.has_key_rate_or_pause - old.has_key_rate_or_pause
+        self.keys_with_rate_or_pause += row.has_key_rate_or_pause - old.has_key_rate_or_pause
         self._put(row)
-        self.usage.add(row.subject.owner, len(self._rows) - before)
+        self.usage.add(row.subject.owner, len(self._rows) - rows_before)
         if row.is_tenant_task_limit:
-            self.own_tasks.pop(row.name, None)
+            self.tenant_tasks.pop(row.name, None)
             if not row.is_default:
-                self.own_tasks[row.name] = row
-        self._filled_in.pop(row.subject, None)
+                self.tenant_tasks[row.name] = row
+        self._merged.pop(row.subject, None)
         if row.kind == "key" and not row.value:
-            self._filled_in.clear()
-            self._each.pop(row.name, None)
+            self._merged.clear()
+            self._for_all_values.pop(row.name, None)
             if not row.is_default:
-                self._each[row.name] = row
-        if row.kind == "key" and len(self._rows) != before:
-            self.keys[row.name] += len(self._rows) - before
+                self._for_all_values[row.name] = row
+        if row.kind == "key" and len(self._rows) != rows_before:
+            self.keys[row.name] += len(self._rows) - rows_before
             if not self.keys[row.name]:
                 del self.keys[row.name]
         if row.kind == "key":
-            self.most[row.name] = self._most_of(row.name)
+            self.key_concurrency[row.name] = self._concurrency_of(row.name)
             if row.name not in self.keys:
-                del self.most[row.name]
+                del self.key_concurrency[row.name]
 
-    def _most_of(self, key: str) -> int:
-        each = self._each.get(key)
-        if self.keys[key] > (each is not None):
+    def _concurrency_of(self, key: str) -> int:
+        fallback = self._for_all_values.get(key)
+        if self.keys[key] > (fallback is not None):
             return 0
-        return (each.concurrency if each is not None else 0) or COUNT_MAX
+        return (fallback.concurrency if fallback is not None else 0) or COUNT_MAX
 
     def _put(self, row: Limit) -> None:
-        named = self._named().get(row.kind)
+        index = self._indexes_by_kind().get(row.kind)
         if row.is_default:
             self._rows.pop(row.subject, None)
-            if named is not None:
-                named.pop(row.name, None)
+            if index is not None:
+                index.pop(row.name, None)
             return
         self._rows[row.subject] = row
-        if named is not None:
-            named[row.name] = row
+        if index is not None:
+            index[row.name] = row
 
-    def _named(self) -> dict[str, dict[str, Limit]]:
+    def _indexes_by_kind(self) -> dict[str, dict[str, Limit]]:
         return {"queue": self.queues, "task": self.tasks, "tenant": self.tenants}
 
     def check(self) -> None:
         assert not any(row.is_default for row in self._rows.values()), "an empty limit"
         assert self.breakers == sum(row.breaker > 0 for row in self._rows.values()), "breakers"
-        assert self.odd_keys == sum(row.has_key_rate_or_pause for row in self._rows.values()), (
-            "odd keys"
-        )
-        each = {row.name: row for row in self._rows.values() if row.kind == "key" and not row.value}
-        assert each == self._each, "the index of limits for all values is wrong"
+        assert self.keys_with_rate_or_pause == sum(
+            row.has_key_rate_or_pause for row in self._rows.values()
+        ), "odd keys"
+        fallbacks = {
+            row.name: row for row in self._rows.values() if row.kind == "key" and not row.value
+        }
+        assert fallbacks == self._for_all_values, "the index of limits for all values is wrong"
         names = Counter(row.name for row in self._rows.values() if row.kind == "key")
         assert names == self.keys, "the index of limited keys is wrong"
-        assert self.own_tasks == {
+        assert self.tenant_tasks == {
             r.name: r for r in self._rows.values() if r.is_tenant_task_limit
         }, "own"
-        assert self.most == {name: self._most_of(name) for name in names}, "wrong key maxima"
-        for kind, named in self._named().items():
+        assert self.key_concurrency == {name: self._concurrency_of(name) for name in names}, (
+            "wrong key maxima"
+        )
+        for kind, index in self._indexes_by_kind().items():
             rows = {row.name: row for row in self._rows.values() if row.kind == kind}
-            assert rows == named, f"{kind}s: the index of limits is wrong"
+            assert rows == index, f"{kind}s: the index of limits is wrong"
 
 
 @reduces(SetLimit)
@@ -366,8 +375,8 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
         aging_ms, by_deadline, sticky_by,
     )  # fmt: skip
     table.put(row)
-    counted = row.name in state.tables.tenants_running
-    if row.kind == "tenant" or (row.is_tenant_task_limit and counted == row.is_default):
+    is_counted = row.name in state.tables.tenants_running
+    if row.kind == "tenant" or (row.is_tenant_task_limit and is_counted == row.is_default):
         state.tables.count_tenants()
     effects.limits_changed.append(row)
     return DONE
@@ -376,26 +385,26 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
 def _audit_view(state: State, command: SetLimit) -> tuple[str, Any]:
     subject = Subject(command.kind, command.name, command.value)
     row = state.tables.limits.find(subject)
-    shown = {"concurrency": row.concurrency, "rate": to_builtins(row.rate)}
+    details = {"concurrency": row.concurrency, "rate": to_builtins(row.rate)}
     if row.breaker:
-        shown["breaker"] = row.breaker
+        details["breaker"] = row.breaker
     if state.level >= LEVEL_11:
-        shown |= {name: value for name in SHOWN_IF_SET if (value := getattr(row, name))}
+        details |= {name: value for name in SHOWN_IF_SET if (value := getattr(row, name))}
     name = audited_name(state, " ".join(subject).strip())
-    return f"limit of {name}", None if row.is_default else shown
+    return f"limit of {name}", None if row.is_default else details
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    tasks = all_tasks(state, tenant)
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    task_prefix = tenant_task_prefix(state, tenant)
     for kind, name, value in [row.subject for row in state.tables.limits.rows()]:
-        is_own = kind in ("queue", "key") and name.startswith(f"{tenant}.")
-        is_task = kind == "task" and name.startswith(tasks)
-        if is_own or is_task or (kind, name) == ("tenant", tenant):
-            nothing = SetLimit(
+        is_tenant_owned = kind in ("queue", "key") and name.startswith(f"{tenant}.")
+        is_task = kind == "task" and name.startswith(task_prefix)
+        if is_tenant_owned or is_task or (kind, name) == ("tenant", tenant):
+            reset = SetLimit(
                 kind, name, value, 0, NO_RATE, 0, "", paused=False, breaker=0, probe_ms=0,
                 aging_ms=0, by_deadline=False, sticky_by="",
             )  # fmt: skip
-            set_limit(state, nothing, effects)
+            set_limit(state, reset, effects)
             yield
 
 
@@ -407,6 +416,6 @@ RESOURCE_TYPE = ResourceType(
     audit_view=_audit_view,
     of_tenants=("limit of queue", "limit of task", "limit of key"),
     tenants=("limit of tenant",),
-    forget=_forget,
-    refusals={Rejected.FULL: ("conflict", full_text("limits", LIMITS_MAX, LIMITS_SHARE))},
+    forget=_delete_tenant_rows,
+    refusals={Rejected.FULL: ("conflict", table_full_message("limits", LIMITS_MAX, LIMITS_SHARE))},
 )

@@ -1,8 +1,8 @@
 """The mailbox of a job: messages to its durable function, its replies, and its published state.
 
-A receive is a wait for events whose names are the topics, each after `MAILBOX`. The log entry that
-marks a message as received also saves it as the end of that wait, so a crash can neither lose the
-message nor deliver it twice. If the function forgets that record, the message is unread again.
+A receive is a wait for events whose names are the topics, each after `TOPIC_PREFIX`. The log entry
+that marks a message as received also saves it as the end of that wait, so a crash can neither lose
+the message nor deliver it twice. If the function forgets that record, the message is unread again.
 
 A received message stays until the function begins again, because a retry from an earlier step has
 to get it once more. The mailbox outlives its job for some days, so that senders can read the

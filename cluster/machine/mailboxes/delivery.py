@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.tenant_table_shares import prefix_owner
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
 from cluster.machine.durable.step_journal import (
@@ -25,13 +25,13 @@ from cluster.machine.durable.step_journal import (
 )
 from cluster.machine.durable.wakeups import end_wait
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.ending.failed_attempts import cancelled_for
+from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, remember_request
 from cluster.machine.jobs.links.commands import SubmitLinked
 from cluster.machine.jobs.links.dependencies_and_callbacks import submit_linked
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.table import MAILBOX, ROW_BYTES, Mailbox, Message, Published
+from cluster.machine.mailboxes.table import ROW_BYTES, TOPIC_PREFIX, Mailbox, Message, Published
 from cluster.machine.state import NO_JOBS, State
 
 if TYPE_CHECKING:
@@ -47,28 +47,30 @@ def state_signal(job_id: int) -> int:
 def mailbox_of(state: State, job_id: int) -> Mailbox | None:
     """Return the mailbox of a live job, or None. Cancel its expiry if an undo restored the job."""
     table = state.tables.mailboxes
-    box = table.by_job.get(job_id)
-    if box is not None and box.expires_ms:
-        table.set_expiry(box, 0)
-    return box
+    mailbox = table.by_job.get(job_id)
+    if mailbox is not None and mailbox.expires_ms:
+        table.set_expiry(mailbox, 0)
+    return mailbox
 
 
 def open_mailbox(state: State, job_id: int, queue: str) -> Mailbox:
     """Return the mailbox of a live job, creating it if necessary."""
-    box = mailbox_of(state, job_id)
-    if box is None:
-        box = Mailbox(job_id, queue, prefix_owner(queue), {}, {}, {})
-        state.tables.mailboxes.put(box)
-    return box
+    mailbox = mailbox_of(state, job_id)
+    if mailbox is None:
+        mailbox = Mailbox(job_id, queue, prefix_owner(queue), {}, {}, {})
+        state.tables.mailboxes.put(mailbox)
+    return mailbox
 
 
 def mailbox_limit_refusal(
-    state: State, box: Mailbox | None, queue: str, size: int, factor: int = 1
+    state: State, mailbox: Mailbox | None, queue: str, size: int, factor: int = 1
 ) -> Rejected | None:
     """Return why the mailbox cannot grow by this size, or None. `factor` multiplies the limits."""
-    if box is not None and box.size + size > factor * limits.MAILBOX_BYTES_MAX:
+    if mailbox is not None and mailbox.size + size > factor * limits.MAILBOX_BYTES_MAX:
         return Rejected.MAILBOX_FULL
-    tenant, size = (prefix_owner(queue), size + ROW_BYTES) if box is None else (box.tenant, size)
+    tenant, size = (
+        (prefix_owner(queue), size + ROW_BYTES) if mailbox is None else (mailbox.tenant, size)
+    )
     limit, share = factor * limits.BYTES_MAX, factor * limits.BYTES_SHARE
     usage = state.tables.mailboxes.live_bytes
     if size > 0 and not usage.has_room(state, tenant, size, limit=limit, share=share):
@@ -77,7 +79,7 @@ def mailbox_limit_refusal(
 
 
 def is_receive(wait: Wait) -> bool:
-    return bool(wait.events) and wait.events[0].startswith(MAILBOX)
+    return bool(wait.events) and wait.events[0].startswith(TOPIC_PREFIX)
 
 
 def deliver(state: State, job_id: int, effects: Effects) -> None:
@@ -91,21 +93,21 @@ def deliver(state: State, job_id: int, effects: Effects) -> None:
 
 def receive(state: State, row: Function, wait: Wait, effects: Effects) -> None:
     """Ends the wait with the oldest unread message of its topics, if there is one."""
-    topics = {name.removeprefix(MAILBOX): name for name in wait.events}
-    if (message := take(state, row.job_id, topics)) is not None:
+    topics = {name.removeprefix(TOPIC_PREFIX): name for name in wait.events}
+    if (message := take_message(state, row.job_id, topics)) is not None:
         name = topics[message.topic]
         end_wait(state, row, wait, RECEIVED, message.payload, effects, name, message.id)
 
 
-def take(state: State, job_id: int, topics: Container[str]) -> Message | None:
+def take_message(state: State, job_id: int, topics: Container[str]) -> Message | None:
     """Marks the oldest unread message of these topics as received."""
-    box = mailbox_of(state, job_id)
-    if box is None:
+    mailbox = mailbox_of(state, job_id)
+    if mailbox is None:
         return None
-    message = next((each for each in box.unread.values() if each.topic in topics), None)
+    message = next((each for each in mailbox.unread.values() if each.topic in topics), None)
     if message is not None:
-        del box.unread[message.id]
-        box.received[message.id] = replace(message, received_ms=max(state.now_ms, 1))
+        del mailbox.unread[message.id]
+        mailbox.received[message.id] = replace(message, received_ms=max(state.now_ms, 1))
     return message
 
 
@@ -125,58 +127,63 @@ def apply_move(state: State, job: Job, move: MailboxMove, effects: Effects) -> R
 
 
 def _note_unclaimed(state: State, job: Job, message_id: int) -> None:
-    box = mailbox_of(state, job.id)
-    if box is not None and not message_id:
-        box.unclaimed = ()
-    elif box is not None and message_id in box.received:
-        earlier = box.unclaimed if box.unclaimed_attempt == job.attempt else ()
-        box.unclaimed, box.unclaimed_attempt = tuple(sorted({*earlier, message_id})), job.attempt
+    mailbox = mailbox_of(state, job.id)
+    if mailbox is not None and not message_id:
+        mailbox.unclaimed = ()
+    elif mailbox is not None and message_id in mailbox.received:
+        earlier = mailbox.unclaimed if mailbox.unclaimed_attempt == job.attempt else ()
+        mailbox.unclaimed, mailbox.unclaimed_attempt = (
+            tuple(sorted({*earlier, message_id})),
+            job.attempt,
+        )
 
 
 def _reply(state: State, job: Job, move: Reply, effects: Effects) -> Rejected | int:
-    box = mailbox_of(state, job.id)
-    old = None if box is None else box.received.get(move.message_id)
-    if box is None or old is None:
+    mailbox = mailbox_of(state, job.id)
+    old = None if mailbox is None else mailbox.received.get(move.message_id)
+    if mailbox is None or old is None:
         return 0  # Nobody can ask for this reply any more.
     new = replace(old, reply=move.value, is_rejected=move.rejects, replied_ms=max(state.now_ms, 1))
-    if fault := mailbox_limit_refusal(state, box, box.queue, new.size - old.size, limits.HEADROOM):
-        return fault
-    box.received[new.id] = new
-    state.tables.mailboxes.grow(box, new.size - old.size)
+    if rejection := mailbox_limit_refusal(
+        state, mailbox, mailbox.queue, new.size - old.size, limits.HEADROOM_FACTOR
+    ):
+        return rejection
+    mailbox.received[new.id] = new
+    state.tables.mailboxes.grow(mailbox, new.size - old.size)
     effects.others_ended.append(new.id)
     return 0
 
 
 def _publish(state: State, job: Job, move: Publish, effects: Effects) -> Rejected | int:
-    box, queue = mailbox_of(state, job.id), job.spec_row.spec.queue
+    mailbox, queue = mailbox_of(state, job.id), job.spec_row.spec.queue
     new = Published(move.name, move.value, state.now_ms)
-    old = None if box is None else box.published.get(move.name)
-    if box is not None and old is None and len(box.published) >= limits.STATE_NAMES_MAX:
+    old = None if mailbox is None else mailbox.published.get(move.name)
+    if mailbox is not None and old is None and len(mailbox.published) >= limits.STATE_NAMES_MAX:
         return Rejected.TOO_MANY_STATES
     growth = new.size - (0 if old is None else old.size)
-    if fault := mailbox_limit_refusal(state, box, queue, growth, limits.HEADROOM):
-        return fault
-    box = open_mailbox(state, job.id, queue)
-    box.published[new.name] = new
-    state.tables.mailboxes.grow(box, growth)
+    if rejection := mailbox_limit_refusal(state, mailbox, queue, growth, limits.HEADROOM_FACTOR):
+        return rejection
+    mailbox = open_mailbox(state, job.id, queue)
+    mailbox.published[new.name] = new
+    state.tables.mailboxes.grow(mailbox, growth)
     effects.others_ended.append(state_signal(job.id))
     return 0
 
 
-def begin_again(state: State, job: Job) -> None:
+def reset_for_restart(state: State, job: Job) -> None:
     """Reset the mailbox of a function that restarts with an empty journal (continue-as-new).
 
     Received messages are dropped, unless a sender may still ask for the reply. Unread messages and
     the published state stay, and the mailbox is open again.
     """
-    box = mailbox_of(state, job.id)
-    if box is None:
+    mailbox = mailbox_of(state, job.id)
+    if mailbox is None:
         return
-    state.tables.mailboxes.release_unclaimed(box, job.attempt)
-    box.is_closed = False
-    for message in [each for each in box.received.values() if not _is_awaited(state, each)]:
-        del box.received[message.id]
-        state.tables.mailboxes.grow(box, -message.size)
+    state.tables.mailboxes.release_unclaimed(mailbox, job.attempt)
+    mailbox.is_closed = False
+    for message in [each for each in mailbox.received.values() if not _is_awaited(state, each)]:
+        del mailbox.received[message.id]
+        state.tables.mailboxes.grow(mailbox, -message.size)
 
 
 def _is_awaited(state: State, message: Message) -> bool:
@@ -195,28 +202,28 @@ def _is_awaited(state: State, message: Message) -> bool:
 def send_message(state: State, command: SendMessage, effects: Effects) -> Result:
     """Store and deliver a message. A rejected command changes nothing and creates no job."""
     request = SubmitJobs([], command.request_key, command.fingerprint, command.request_ttl_ms)
-    if command.request_key and (answered := find_request(state, request)) is not None:
-        return answered
+    if command.request_key and (earlier_result := find_request(state, request)) is not None:
+        return earlier_result
     job_id = recipient(state, command.groups[0]) if command.groups else command.job_id
     is_new = bool(command.groups) and not job_id
     size = Message(0, command.topic, command.payload, False, 0).size
     if is_new:
-        fault = mailbox_limit_refusal(state, None, command.queue, size)
+        rejection = mailbox_limit_refusal(state, None, command.queue, size)
     else:
-        fault = _refusal(state, job_id, command.queue, size)
-    if fault:
-        return fault
+        rejection = _refusal(state, job_id, command.queue, size)
+    if rejection:
+        return rejection
     if is_new:
-        job_id = _create(state, command, effects)
+        job_id = _create_recipient(state, command, effects)
         if isinstance(job_id, Rejected):
             return job_id
-    now_ms, box = state.now_ms, open_mailbox(state, job_id, command.queue)
+    now_ms, mailbox = state.now_ms, open_mailbox(state, job_id, command.queue)
     message = Message(
         state.next_job_id, command.topic, command.payload, command.expects_reply, now_ms
     )
     state.next_job_id += 1
-    box.unread[message.id] = message
-    state.tables.mailboxes.grow(box, size)
+    mailbox.unread[message.id] = message
+    state.tables.mailboxes.grow(mailbox, size)
     deliver(state, job_id, effects)
     result = Submitted(job_id, int(is_new), [job_id, message.id])
     if command.request_key:
@@ -231,11 +238,11 @@ def recipient(state: State, group: JobGroup) -> int:
     letter does not, because it may have unread messages for its retry.
     """
     tables = state.tables
-    held = tables.uniques.get(group.unique_keys[0]) if group.unique_keys else None
-    if held is None:
+    unique_record = tables.uniques.get(group.unique_keys[0]) if group.unique_keys else None
+    if unique_record is None:
         return 0
-    is_over = held.job_id not in tables.jobs and held.job_id not in tables.dead
-    return 0 if is_over and group.on_conflict == ON_CONFLICT_REPLACE else held.job_id
+    has_ended = unique_record.job_id not in tables.jobs and unique_record.job_id not in tables.dead
+    return 0 if has_ended and group.on_conflict == ON_CONFLICT_REPLACE else unique_record.job_id
 
 
 def _refusal(state: State, job_id: int, queue: str, size: int) -> Rejected | None:
@@ -245,20 +252,20 @@ def _refusal(state: State, job_id: int, queue: str, size: int) -> Rejected | Non
         return Rejected.FINISHED if 0 < job_id < state.next_job_id else Rejected.UNKNOWN_JOB
     if prefix_owner(job.spec_row.spec.queue) != prefix_owner(queue):
         return Rejected.STALE_VERSION  # The payload may be encrypted for another tenant.
-    box = mailbox_of(state, job_id)
-    if (box is not None and box.is_closed) or cancelled_for(state, job) is not None:
+    mailbox = mailbox_of(state, job_id)
+    if (mailbox is not None and mailbox.is_closed) or cancellation_reason(state, job) is not None:
         return Rejected.MAILBOX_CLOSED
-    if box is not None and len(box.unread) >= limits.UNREAD_MAX:
+    if mailbox is not None and len(mailbox.unread) >= limits.UNREAD_MAX:
         return Rejected.MAILBOX_FULL
-    return mailbox_limit_refusal(state, box, queue, size)
+    return mailbox_limit_refusal(state, mailbox, queue, size)
 
 
-def _create(state: State, command: SendMessage, effects: Effects) -> int | Rejected:
+def _create_recipient(state: State, command: SendMessage, effects: Effects) -> int | Rejected:
     """Submit the recipient job and return its id. No live job may hold its unique key."""
     (group,) = command.groups
     if len(group.payloads) != 1 or group.depends_on or group.on_conflict > ON_CONFLICT_REPLACE:
         return Rejected.UNDECODABLE  # The API proposes no such command.
-    result = at_once(submit_linked(state, SubmitLinked([group]), effects))
+    result = run_to_end(submit_linked(state, SubmitLinked([group]), effects))
     state.new_jobs, state.submitted = NO_JOBS, None
     assert isinstance(result, Submitted)
     if command.notes:

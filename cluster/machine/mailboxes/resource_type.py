@@ -43,12 +43,12 @@ class SendMessage(Struct, array_like=True, frozen=True, gc=False, tag=240):
     notes: NoteText = b""
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     table, tables = state.tables.mailboxes, state.tables
-    for box in [box for box in table.by_job.values() if box.tenant == tenant]:
+    for mailbox in [mailbox for mailbox in table.by_job.values() if mailbox.tenant == tenant]:
         # A job that still exists was moved out of the tenant's queues.
-        if box.job_id not in tables.jobs:
-            table.drop(box)
+        if mailbox.job_id not in tables.jobs:
+            table.drop(mailbox)
         yield
 
 
@@ -58,7 +58,7 @@ RESOURCE_TYPE = ResourceType(
     tables=(Mailboxes,),
     commands=(SendMessage,),
     reducers=("mailboxes.delivery",),
-    forget=_forget,
+    forget=_delete_tenant_rows,
     refusals={
         Rejected.MAILBOX_CLOSED: (
             "mailbox_closed",

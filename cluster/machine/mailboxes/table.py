@@ -10,14 +10,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedList
 
-from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.durable.step_journal import COMPLETED, Record
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     IMMEDIATE_WATCHER_KINDS,
-    Watched,
     Watcher,
+    WatcherIndex,
     on_end,
 )
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import Shift
 
 
-MAILBOX = "\x1e"  # marks a topic in `Wait.events`; never part of an event name
+TOPIC_PREFIX = "\x1e"  # marks a topic in `Wait.events`; never part of an event name
 WATCHER = "mailboxes"
 PREFIX = "m:"  # marks mailboxes among the expiry timer keys
 ROW_BYTES = 300  # overhead of a mailbox, message or published value
@@ -37,7 +37,7 @@ BYTES_SHARE = 4 << 20  # guaranteed to each tenant, whatever the others use
 MAILBOX_BYTES_MAX = 32 << 20
 # Replies and state may use this multiple of each limit, so that senders who have filled a mailbox
 # cannot keep its function from working through it.
-HEADROOM = 2
+HEADROOM_FACTOR = 2
 UNREAD_MAX = 10_000  # per mailbox
 STATE_NAMES_MAX = 100  # per mailbox
 ENDED_BYTES_MAX = 64 << 20  # the mailboxes of all finished jobs together
@@ -114,7 +114,7 @@ class Mailboxes:
     section = "mailboxes"
     record = list[Mailbox]
 
-    def __init__(self, watched: Watched) -> None:
+    def __init__(self, watched: WatcherIndex) -> None:
         self.by_job: dict[int, Mailbox] = {}
         self.live_bytes, self.ended_bytes = Usage(), Usage()
         # The retired mailboxes of each tenant, in eviction order.
@@ -125,125 +125,130 @@ class Mailboxes:
         return len(self.by_job)
 
     def records(self) -> Iterator[list[Mailbox]]:
-        return lists_by_weight(self.by_job.values(), _weight)
+        return chunks_by_weight(self.by_job.values(), _weight)
 
     def load(self, record: list[Mailbox]) -> None:
-        for box in record:
-            self.put(box)
+        for mailbox in record:
+            self.put(mailbox)
 
     def expiries(self) -> Iterator[tuple[str, int]]:
-        ended = (box for box in self.by_job.values() if box.expires_ms)
-        return ((f"{PREFIX}{box.job_id}", box.expires_ms) for box in ended)
+        ended = (mailbox for mailbox in self.by_job.values() if mailbox.expires_ms)
+        return ((f"{PREFIX}{mailbox.job_id}", mailbox.expires_ms) for mailbox in ended)
 
-    def put(self, box: Mailbox) -> None:
+    def put(self, mailbox: Mailbox) -> None:
         """Adds a mailbox that is not in the table."""
-        self.by_job[box.job_id] = box
-        if box.expires_ms:
-            self.ended_bytes.add(box.tenant, box.size)
-            self._ended.setdefault(box.tenant, SortedList()).add(_rank(box))
+        self.by_job[mailbox.job_id] = mailbox
+        if mailbox.expires_ms:
+            self.ended_bytes.add(mailbox.tenant, mailbox.size)
+            self._ended.setdefault(mailbox.tenant, SortedList()).add(_eviction_key(mailbox))
         else:
-            self.live_bytes.add(box.tenant, box.size)
-            self._watched.add(box.job_id, Watcher(WATCHER, box.job_id))
+            self.live_bytes.add(mailbox.tenant, mailbox.size)
+            self._watched.add(mailbox.job_id, Watcher(WATCHER, mailbox.job_id))
 
-    def drop(self, box: Mailbox) -> None:
-        del self.by_job[box.job_id]
-        if box.expires_ms:
-            self.ended_bytes.add(box.tenant, -box.size)
-            self._ended[box.tenant].remove(_rank(box))
-            if not self._ended[box.tenant]:
-                del self._ended[box.tenant]
+    def drop(self, mailbox: Mailbox) -> None:
+        del self.by_job[mailbox.job_id]
+        if mailbox.expires_ms:
+            self.ended_bytes.add(mailbox.tenant, -mailbox.size)
+            self._ended[mailbox.tenant].remove(_eviction_key(mailbox))
+            if not self._ended[mailbox.tenant]:
+                del self._ended[mailbox.tenant]
         else:
-            self.live_bytes.add(box.tenant, -box.size)
-            self._watched.drop(box.job_id, Watcher(WATCHER, box.job_id))
+            self.live_bytes.add(mailbox.tenant, -mailbox.size)
+            self._watched.drop(mailbox.job_id, Watcher(WATCHER, mailbox.job_id))
 
-    def set_expiry(self, box: Mailbox, expires_ms: int) -> None:
+    def set_expiry(self, mailbox: Mailbox, expires_ms: int) -> None:
         """Set when a mailbox is deleted. 0 makes it the mailbox of a live job again."""
-        self.drop(box)
-        box.expires_ms = expires_ms
-        self.put(box)
+        self.drop(mailbox)
+        mailbox.expires_ms = expires_ms
+        self.put(mailbox)
 
-    def grow(self, box: Mailbox, size: int) -> None:
+    def grow(self, mailbox: Mailbox, size: int) -> None:
         """Account for a change in size. Invariant: only the mailboxes of live jobs change."""
-        box.size += size
-        self.live_bytes.add(box.tenant, size)
+        mailbox.size += size
+        self.live_bytes.add(mailbox.tenant, size)
 
-    def first_to_forget(self) -> Mailbox:
+    def next_to_evict(self) -> Mailbox:
         """Return the mailbox to evict: the oldest retired one of the tenant that uses the most
         bytes. Mailboxes with unread messages come last."""
         *_, job_id = self._ended[self.ended_bytes.largest()][0]
         return self.by_job[job_id]
 
-    def bring_back(self, job_id: int, records: Sequence[Record]) -> None:
+    def reactivate(self, job_id: int, records: Sequence[Record]) -> None:
         """Reactivate the mailbox of a job that an undo has restored with these records. If a retry
         from a step was undone, the messages that the retry made unread count as received again."""
-        if (box := self.by_job.get(job_id)) is None:
+        if (mailbox := self.by_job.get(job_id)) is None:
             return
-        self.set_expiry(box, 0)
+        self.set_expiry(mailbox, 0)
         for record in records:
-            if record.event.startswith(MAILBOX) and record.event_number in box.unread:
-                message = box.unread.pop(record.event_number)
-                box.received[message.id] = replace(message, received_ms=max(record.at_ms, 1))
+            if record.event.startswith(TOPIC_PREFIX) and record.event_number in mailbox.unread:
+                message = mailbox.unread.pop(record.event_number)
+                mailbox.received[message.id] = replace(message, received_ms=max(record.at_ms, 1))
 
-    def rewind(self, job_id: int, records: Sequence[Record], kept: Sequence[bool]) -> None:
-        """Prepare a retry with only the `kept` records: the other records' messages become
+    def rewind(self, job_id: int, records: Sequence[Record], keep_mask: Sequence[bool]) -> None:
+        """Prepare a retry with only the `keep_mask` records: the other records' messages become
         unread."""
-        if (box := self.by_job.get(job_id)) is None:
+        if (mailbox := self.by_job.get(job_id)) is None:
             return
-        gone = [each for each, is_kept in zip(records, kept, strict=True) if not is_kept]
+        dropped = [each for each, is_kept in zip(records, keep_mask, strict=True) if not is_kept]
         self.mark_unread(
-            job_id, [each.event_number for each in gone if each.event.startswith(MAILBOX)]
+            job_id, [each.event_number for each in dropped if each.event.startswith(TOPIC_PREFIX)]
         )
-        if any(each.kind == COMPLETED for each in gone):
-            box.is_closed = False  # The step that closed the mailbox may have been dropped.
+        if any(each.kind == COMPLETED for each in dropped):
+            mailbox.is_closed = False  # The step that closed the mailbox may have been dropped.
 
-    def release_unclaimed(self, box: Mailbox, attempt: int) -> None:
+    def release_unclaimed(self, mailbox: Mailbox, attempt: int) -> None:
         """Make unclaimed messages unread once this attempt has ended or restarted the function."""
-        unclaimed, box.unclaimed = box.unclaimed, ()
-        if attempt == box.unclaimed_attempt:
-            self.mark_unread(box.job_id, unclaimed)
+        unclaimed, mailbox.unclaimed = mailbox.unclaimed, ()
+        if attempt == mailbox.unclaimed_attempt:
+            self.mark_unread(mailbox.job_id, unclaimed)
 
     def mark_unread(self, job_id: int, message_ids: Sequence[int]) -> None:
         """Mark these received messages as unread again."""
-        box = self.by_job.get(job_id)
-        if box is None or not message_ids:
+        mailbox = self.by_job.get(job_id)
+        if mailbox is None or not message_ids:
             return
-        if box.expires_ms:
-            self.set_expiry(box, 0)
+        if mailbox.expires_ms:
+            self.set_expiry(mailbox, 0)
         for message_id in message_ids:
-            if (old := box.received.pop(message_id, None)) is not None:
+            if (old := mailbox.received.pop(message_id, None)) is not None:
                 new = Message(old.id, old.topic, old.payload, old.expects_reply, old.sent_ms)
-                box.unread[message_id] = new
-                self.grow(box, new.size - old.size)
-        box.unread = dict(sorted(box.unread.items()))
+                mailbox.unread[message_id] = new
+                self.grow(mailbox, new.size - old.size)
+        mailbox.unread = dict(sorted(mailbox.unread.items()))
 
     def set_back(self, shift: Shift) -> None:
-        for box in [*self.by_job.values()]:
-            for messages in (box.unread, box.received):
+        for mailbox in [*self.by_job.values()]:
+            for messages in (mailbox.unread, mailbox.received):
                 messages.update({key: _set_back(each, shift) for key, each in messages.items()})
-            for name, each in box.published.items():
-                box.published[name] = replace(each, at_ms=shift.correct_past(each.at_ms))
-            if box.expires_ms:
-                self.set_expiry(box, shift.due(box.expires_ms, box.expires_ms - ENDED_KEPT_MS))
+            for name, each in mailbox.published.items():
+                mailbox.published[name] = replace(each, at_ms=shift.correct_past(each.at_ms))
+            if mailbox.expires_ms:
+                self.set_expiry(
+                    mailbox,
+                    shift.correct_due(mailbox.expires_ms, mailbox.expires_ms - ENDED_KEPT_MS),
+                )
 
     def check(self) -> None:
         live, ended = Usage(), Usage()
-        for job_id, box in self.by_job.items():
-            parts = [box.unread, box.received, box.published]
+        for job_id, mailbox in self.by_job.items():
+            parts = [mailbox.unread, mailbox.received, mailbox.published]
             size = ROW_BYTES + sum([each.size for part in parts for each in part.values()])  # type: ignore[attr-defined]
-            assert box.size == size, f"mailbox {job_id} has a wrong size"
-            assert [*box.unread] == sorted(box.unread), f"mailbox {job_id} is out of order"
-            assert box.unread.keys().isdisjoint(box.received), "a message is both read and unread"
-            (ended if box.expires_ms else live).add(box.tenant, size)
+            assert mailbox.size == size, f"mailbox {job_id} has a wrong size"
+            assert [*mailbox.unread] == sorted(mailbox.unread), f"mailbox {job_id} is out of order"
+            assert mailbox.unread.keys().isdisjoint(mailbox.received), (
+                "a message is both read and unread"
+            )
+            (ended if mailbox.expires_ms else live).add(mailbox.tenant, size)
         assert live.by_owner == self.live_bytes.by_owner, "the bytes of live mailboxes are wrong"
         assert ended.by_owner == self.ended_bytes.by_owner, "the bytes of ended mailboxes are wrong"
 
 
-def _rank(box: Mailbox) -> tuple[bool, int, int]:
-    return bool(box.unread), box.expires_ms, box.job_id
+def _eviction_key(mailbox: Mailbox) -> tuple[bool, int, int]:
+    return bool(mailbox.unread), mailbox.expires_ms, mailbox.job_id
 
 
-def _weight(boxes: Sequence[Mailbox]) -> int:
-    return sum([box.size for box in boxes])
+def _weight(mailboxes: Sequence[Mailbox]) -> int:
+    return sum([mailbox.size for mailbox in mailboxes])
 
 
 def _set_back(message: Message, shift: Shift) -> Message:
@@ -273,26 +278,26 @@ def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effec
 def retire(state: State, job_id: int) -> None:
     """Start the retention period of a mailbox whose job has ended and is not a dead letter."""
     table = state.tables.mailboxes
-    box = table.by_job.get(job_id)
-    if box is None:
+    mailbox = table.by_job.get(job_id)
+    if mailbox is None:
         return
-    table.set_expiry(box, state.now_ms + ENDED_KEPT_MS)
-    state.timers.expire_key(f"{PREFIX}{job_id}", box.expires_ms)
+    table.set_expiry(mailbox, state.now_ms + ENDED_KEPT_MS)
+    state.timers.expire_key(f"{PREFIX}{job_id}", mailbox.expires_ms)
     while table.ended_bytes.total > ENDED_BYTES_MAX:
-        _forget(state, table.first_to_forget())
+        _forget(state, table.next_to_evict())
 
 
 def expire(state: State, job_id: str, due_ms: int, effects: Effects) -> None:
     """Delete the mailbox if its retention period has passed. This is a timer handler."""
-    box = state.tables.mailboxes.by_job.get(int(job_id))
-    if box is not None and 0 < box.expires_ms <= due_ms:
-        _forget(state, box)
+    mailbox = state.tables.mailboxes.by_job.get(int(job_id))
+    if mailbox is not None and 0 < mailbox.expires_ms <= due_ms:
+        _forget(state, mailbox)
 
 
-def _forget(state: State, box: Mailbox) -> None:
+def _forget(state: State, mailbox: Mailbox) -> None:
     """Delete a retired mailbox, unless an undo has restored its job."""
     tables = state.tables
-    if box.job_id in tables.jobs or box.job_id in tables.dead:
-        tables.mailboxes.set_expiry(box, 0)
+    if mailbox.job_id in tables.jobs or mailbox.job_id in tables.dead:
+        tables.mailboxes.set_expiry(mailbox, 0)
     else:
-        tables.mailboxes.drop(box)
+        tables.mailboxes.drop(mailbox)

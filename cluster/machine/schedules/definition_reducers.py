@@ -28,25 +28,25 @@ from cluster.machine.schedules.commands import (
 from cluster.machine.schedules.launching import (
     EXHAUSTED,
     MAX_EXECUTIONS,
+    clear_next_occurrence,
     drop_planned,
-    end,
+    end_schedule,
     forget_used_starts,
     is_used_up,
     plan_next,
     plan_of,
-    unplan,
 )
 from cluster.machine.schedules.overlap import offer_manual
-from cluster.machine.schedules.recent_history import record, record_missed
+from cluster.machine.schedules.recent_history import record_event, record_missed
 from cluster.machine.schedules.run_option_and_workflow_tables import ScheduleOmissionTable
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
-from cluster.machine.undo.deleted_schedules import keep_schedule
+from cluster.machine.undo.deleted_schedules import record_deleted_schedule
 
 MANUAL_MAX = 100  # waiting manual runs per schedule
 
 # The fields that survive a new definition: history, waiting runs and the pause.
-KEPT = (
+INHERITED_FIELDS = (
     "created_ms", "run_count", "skipped_count", "executions", "last_fire_ms", "last_job_id",
     "last_nominal_ms", "paused", "note", "next_backfill_id", "waiting", "recent", "events",
     "ran_ahead", "starts", "zones",
@@ -67,11 +67,11 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         while (schedule_id := f"s{state.next_schedule_id}") in schedules:
             state.next_schedule_id += 1  # A user has chosen this name.
         state.next_schedule_id += 1
-    row = _row(state, command, schedule_id)
+    row = _new_row(state, command, schedule_id)
     row.accounted_ms = _accounted_ms(state, command, old, row)
     needs_replan = schedule_id in state.needs_replan
     if old is not None:
-        _drop_due(state, row, old, effects)
+        _skip_due_occurrence(state, row, old, effects)
         _inherit(state, row, old)
     schedules[schedule_id] = row
     links.store(state, command, schedule_id)
@@ -80,13 +80,13 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
     pipeline = command if isinstance(command, PutPipelineSchedule) else None
     state.tables.schedule_workflows.store(schedule_id, pipeline.workflow if pipeline else None)
     state.tables.run_index.resize(schedule_id, pipeline.keep_runs if pipeline else 0)
-    _follow_calendars(state, row)
+    _link_calendars(state, row)
     if old is not None:
-        record(state, row, effects, "changed", reason=command.reason)
+        record_event(state, row, effects, "changed", reason=command.reason)
     if command.paused and not row.paused:
         row.paused, row.note = True, command.note
-        record(state, row, effects, "paused", reason=command.note)
-    _start(state, row, command.next_fire_ms, command.next_nominal_ms, effects)
+        record_event(state, row, effects, "paused", reason=command.note)
+    _plan_first(state, row, command.next_fire_ms, command.next_nominal_ms, effects)
     if needs_replan and not row.paused and row.ended != MAX_EXECUTIONS:
         state.needs_replan[schedule_id] = (
             None  # The next occurrence was computed with a wrong clock.
@@ -134,11 +134,11 @@ def _floor_ms(state: State, row: ScheduleRow, nominal_ms: int) -> int:
     if nominal_ms or state.level >= LEVEL_6:
         return row.accounted_ms
     waiting = row.waiting
-    lines = (waiting.late, waiting.buffer) if waiting is not None else ()
-    return max((line[-1] for line in lines if line), default=0)
+    queues = (waiting.late, waiting.buffer) if waiting is not None else ()
+    return max((queue[-1] for queue in queues if queue), default=0)
 
 
-def _row(state: State, command: PutSchedule, schedule_id: str) -> ScheduleRow:
+def _new_row(state: State, command: PutSchedule, schedule_id: str) -> ScheduleRow:
     return ScheduleRow(
         schedule_id,
         command.spec,
@@ -176,40 +176,46 @@ def _accounted_ms(
     return max(floor_ms, min(state.now_ms, nominal_ms - 1) if nominal_ms else state.now_ms)
 
 
-def _drop_due(state: State, row: ScheduleRow, old: ScheduleRow, effects: Effects) -> None:
+def _skip_due_occurrence(
+    state: State, row: ScheduleRow, old: ScheduleRow, effects: Effects
+) -> None:
     """Record a due occurrence of the old plan as skipped, if the new plan does not cover it."""
     if old.id in state.due_schedules and row.accounted_ms >= old.next_nominal_ms:
-        record(state, old, effects, "skipped", nominal_ms=old.next_nominal_ms, reason="changed")
+        record_event(
+            state, old, effects, "skipped", nominal_ms=old.next_nominal_ms, reason="changed"
+        )
 
 
 def _inherit(state: State, row: ScheduleRow, old: ScheduleRow) -> None:
-    unplan(state, old)
-    _leave_calendars(state, old)
-    for name in KEPT:
+    clear_next_occurrence(state, old)
+    _unlink_calendars(state, old)
+    for name in INHERITED_FIELDS:
         setattr(row, name, getattr(old, name))
     row.version = old.version + 1
     if old.starts and old.plan.timezone != row.plan.timezone:  # Waiting runs keep their dates.
         row.zones = dict.fromkeys(old.starts, old.plan.timezone) | (old.zones or {})
 
 
-def _start(state: State, row: ScheduleRow, fire_ms: int, nominal_ms: int, effects: Effects) -> None:
+def _plan_first(
+    state: State, row: ScheduleRow, fire_ms: int, nominal_ms: int, effects: Effects
+) -> None:
     """Plan the first occurrence of a definition or after a pause."""
     nominal_ms = nominal_ms or fire_ms
     row.ended = ""
     if is_used_up(row):
-        end(state, row, MAX_EXECUTIONS, effects)
+        end_schedule(state, row, MAX_EXECUTIONS, effects)
     elif not row.paused:
         plan_next(state, row, fire_ms, nominal_ms)
         row.ended = "" if fire_ms else EXHAUSTED
     state.schedules_freed[row.id] = None
 
 
-def _follow_calendars(state: State, row: ScheduleRow) -> None:
+def _link_calendars(state: State, row: ScheduleRow) -> None:
     for name in row.plan.calendars:
         state.tables.calendars[name].users[row.id] = None
 
 
-def _leave_calendars(state: State, row: ScheduleRow) -> None:
+def _unlink_calendars(state: State, row: ScheduleRow) -> None:
     for name in row.plan.calendars:
         state.tables.calendars[name].users.pop(row.id, None)
 
@@ -241,9 +247,9 @@ def pause_schedule(state: State, command: PauseSchedule, effects: Effects) -> Re
         return row
     if row.paused and row.note == command.note and state.level >= LEVEL_12:
         return DONE  # a repeated request
-    unplan(state, row)
+    clear_next_occurrence(state, row)
     row.paused, row.note = True, command.note
-    record(state, row, effects, "paused", reason=command.note)
+    record_event(state, row, effects, "paused", reason=command.note)
     return DONE
 
 
@@ -260,9 +266,9 @@ def resume_schedule(state: State, command: ResumeSchedule, effects: Effects) -> 
     row.accounted_ms = floor_ms
     row.paused, row.note = False, ""
     record_missed(state, row, command.missed, effects)
-    record(state, row, effects, "resumed", nominal_ms=command.next_nominal_ms)
+    record_event(state, row, effects, "resumed", nominal_ms=command.next_nominal_ms)
     if row.ended != MAX_EXECUTIONS:
-        _start(state, row, command.next_fire_ms, command.next_nominal_ms, effects)
+        _plan_first(state, row, command.next_fire_ms, command.next_nominal_ms, effects)
     return DONE
 
 
@@ -297,19 +303,19 @@ def delete_schedule(state: State, command: DeleteSchedule, effects: Effects) -> 
     if isinstance(row, Rejected):
         return row
     if command.undo_id:
-        keep_schedule(state, command.undo_id, row)
+        record_deleted_schedule(state, command.undo_id, row)
     del state.tables.schedules[row.id]
     state.tables.schedule_links.put(links.ScheduleLinks(row.id))
     state.tables[ScheduleOmissionTable].store(row.id, None)
     state.tables.schedule_workflows.store(row.id, None)
     state.tables.run_index.drop(row.id)
     state.forget_version(row.version)
-    unplan(state, row)
-    _leave_calendars(state, row)
+    clear_next_occurrence(state, row)
+    _unlink_calendars(state, row)
     drop_planned(state, row, "deleted", effects)
     if row.waiting is not None:
         for backfill in row.waiting.backfills.values():
             if backfill.timer is not None:
                 state.timers.drop(backfill.timer)
-    record(state, row, effects, "deleted")
+    record_event(state, row, effects, "deleted")
     return DONE

@@ -16,13 +16,18 @@ from cluster.machine.schedules.commands import FireDatedSchedule
 from cluster.machine.schedules.launching import (
     EXHAUSTED,
     MAX_EXECUTIONS,
-    end,
+    clear_next_occurrence,
+    end_schedule,
     forget_used_starts,
     plan_next,
-    unplan,
 )
-from cluster.machine.schedules.overlap import IMPATIENT, add_late, offer_planned, release
-from cluster.machine.schedules.recent_history import record, record_missed
+from cluster.machine.schedules.overlap import (
+    NON_QUEUEING_POLICIES,
+    add_late,
+    offer_planned,
+    release,
+)
+from cluster.machine.schedules.recent_history import record_event, record_missed
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.time.state_timestamp_correction import (
@@ -43,10 +48,10 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
     if refusal is not None:
         return refusal
     launches = command.launches if command.launches is not None else [row.next_nominal_ms]
-    newest_ms = _newest_ms(state, row, command, launches)
+    newest_ms = _accounted_until_ms(state, row, command, launches)
     if newest_ms is None or not _next_is_later(command, newest_ms):
         return Rejected.STALE_FIRE  # It would launch an occurrence twice.
-    unplan(state, row)
+    clear_next_occurrence(state, row)
     row.accounted_ms = newest_ms
     row.skipped_count += command.skipped
     if command.missed:
@@ -59,7 +64,7 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
         launches = _not_run_yet(state, row, launches, effects)
         late = _not_run_yet(state, row, late, effects)
         forget_old_early_runs(row)
-    first_id = _start(state, row, launches, late, effects)
+    first_id = _offer_occurrences(state, row, launches, late, effects)
     if row.starts is not None:
         forget_used_starts(row)
     if launches:
@@ -68,16 +73,18 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
         if command.next_fire_ms:
             plan_next(state, row, command.next_fire_ms, command.next_nominal_ms)
         else:
-            end(state, row, command.ended or EXHAUSTED, effects)
+            end_schedule(state, row, command.ended or EXHAUSTED, effects)
     return Fired(first_id)
 
 
-def _not_run_yet(state: State, row: ScheduleRow, line: list[int], effects: Effects) -> list[int]:
+def _not_run_yet(
+    state: State, row: ScheduleRow, occurrences: list[int], effects: Effects
+) -> list[int]:
     """Filter out, and record as skipped, the occurrences that ran while the clock was ahead."""
-    left, ran = split_off_early_runs(row, line)
-    for nominal_ms in ran:
-        record(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=RAN_AHEAD)
-    return left
+    remaining, already_run = split_off_early_runs(row, occurrences)
+    for nominal_ms in already_run:
+        record_event(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=RAN_AHEAD)
+    return remaining
 
 
 def _fire_refusal(state: State, row: ScheduleRow, command: FireSchedule) -> Rejected | None:
@@ -91,7 +98,7 @@ def _fire_refusal(state: State, row: ScheduleRow, command: FireSchedule) -> Reje
     return None
 
 
-def _newest_ms(
+def _accounted_until_ms(
     state: State, row: ScheduleRow, command: FireSchedule, launches: list[int]
 ) -> int | None:
     """Return the time up to which the schedule's occurrences are handled after this command
@@ -114,12 +121,12 @@ def _next_is_later(command: FireSchedule, newest_ms: int) -> bool:
     if not command.next_fire_ms:
         return True
     if command.next_nominal_ms:
-        after = command.next_nominal_ms > newest_ms
-        return after and command.next_fire_ms >= command.expected_fire_ms
+        is_later = command.next_nominal_ms > newest_ms
+        return is_later and command.next_fire_ms >= command.expected_fire_ms
     return command.next_fire_ms > max(command.expected_fire_ms, newest_ms)
 
 
-def _start(
+def _offer_occurrences(
     state: State, row: ScheduleRow, launches: list[int], late: list[int], effects: Effects
 ) -> int:
     """Pass occurrences to the overlap policy. Return the first on-time job that starts, or 0.
@@ -127,14 +134,14 @@ def _start(
     Policies that queue keep nominal order. Under policies that skip or cancel, on-time occurrences
     go first, so that late ones do not displace them.
     """
-    if late and row.overlap not in IMPATIENT:
+    if late and row.overlap not in NON_QUEUEING_POLICIES:
         add_late(state, row, late, effects)
         release(state, row, effects)
     first_id = 0
     for nominal_ms in launches:
         job_id = offer_planned(state, row, nominal_ms, effects)
         first_id = first_id or job_id
-    if late and row.overlap in IMPATIENT:
+    if late and row.overlap in NON_QUEUEING_POLICIES:
         add_late(state, row, late, effects)
     if row.waiting is not None:
         state.schedules_freed[row.id] = None
@@ -159,7 +166,7 @@ def replan_schedule(state: State, command: ReplanSchedule, effects: Effects) -> 
     row.accounted_ms = accounted_ms
     state.needs_replan.pop(row.id, None)
     record_missed(state, row, command.missed, effects)
-    record(
+    record_event(
         state, row, effects, "replanned",
         nominal_ms=command.next_nominal_ms, reason=command.reason,
     )  # fmt: skip
@@ -167,11 +174,11 @@ def replan_schedule(state: State, command: ReplanSchedule, effects: Effects) -> 
         row.ended = ""
         plan_next(state, row, command.next_fire_ms, command.next_nominal_ms)
     elif not row.ended:
-        end(state, row, EXHAUSTED, effects)
+        end_schedule(state, row, EXHAUSTED, effects)
     return DONE
 
 
 @reduces(SetReleases)
 def set_releases(state: State, command: SetReleases, effects: Effects) -> Result:
-    state.releases = command.releases
+    state.library_releases = command.releases
     return DONE

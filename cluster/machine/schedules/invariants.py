@@ -6,7 +6,12 @@ from cluster.machine.base.column_validation import is_increasing
 from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.schedules.definition_reducers import MANUAL_MAX
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, is_used_up
-from cluster.machine.schedules.overlap import BUFFERED_MAX, LATE_MAX, has_room, next_in_line
+from cluster.machine.schedules.overlap import (
+    BUFFERED_MAX,
+    LATE_MAX,
+    has_room,
+    next_backfill_position,
+)
 from cluster.machine.schedules.recent_history import EVENTS_MAX, OUTCOMES_MAX, outcomes
 from cluster.machine.schedules.run_outcome_tracking import nominal_of
 from cluster.machine.schedules.start_and_stop_backfills import KEPT_MAX, OPEN_MAX
@@ -66,8 +71,8 @@ def _check_plan(state: State, row: ScheduleRow) -> None:
     )
     is_due = row.id in state.due_schedules
     assert is_due == (is_planned and row.timer is None), f"{name}: wrong entry in the due set"
-    is_of_old = state.level < LEVEL_6  # Older levels let a definition precede the last run.
-    assert row.last_nominal_ms <= row.accounted_ms or not row.last_nominal_ms or is_of_old, (
+    is_legacy_level = state.level < LEVEL_6  # Older levels let a definition precede the last run.
+    assert row.last_nominal_ms <= row.accounted_ms or not row.last_nominal_ms or is_legacy_level, (
         f"{name}: the last run is after accounted_ms"
     )
     if is_planned:
@@ -82,9 +87,11 @@ def _check_plan(state: State, row: ScheduleRow) -> None:
 
 
 def _check_recent_history(row: ScheduleRow) -> None:
-    ends = list(outcomes(row))
-    assert len(ends) <= OUTCOMES_MAX, f"schedule {row.id}: remembers {len(ends)} outcomes"
-    assert len({job_id for job_id, *_ in ends}) == len(ends), (
+    recent_outcomes = list(outcomes(row))
+    assert len(recent_outcomes) <= OUTCOMES_MAX, (
+        f"schedule {row.id}: remembers {len(recent_outcomes)} outcomes"
+    )
+    assert len({job_id for job_id, *_ in recent_outcomes}) == len(recent_outcomes), (
         f"schedule {row.id}: a run has two outcomes"
     )
     assert len(row.events or ()) <= EVENTS_MAX, f"schedule {row.id}: too many events"
@@ -95,9 +102,9 @@ def _check_waiting(state: State, row: ScheduleRow, waiting: Waiting) -> None:
     assert len(waiting.late) <= LATE_MAX, f"{name}: too many late occurrences"
     assert len(waiting.buffer) <= BUFFERED_MAX, f"{name}: too many buffered occurrences"
     assert len(waiting.manual) <= MANUAL_MAX, f"{name}: too many manual runs"
-    for line in (waiting.late, waiting.buffer):
-        assert is_increasing(line), f"{name}: waiting occurrences are not sorted"
-        assert not line or line[-1] <= row.accounted_ms, (
+    for queue in (waiting.late, waiting.buffer):
+        assert is_increasing(queue), f"{name}: waiting occurrences are not sorted"
+        assert not queue or queue[-1] <= row.accounted_ms, (
             f"{name}: a waiting occurrence is after accounted_ms"
         )
     if waiting.late or waiting.buffer:
@@ -119,11 +126,11 @@ def _check_waiting(state: State, row: ScheduleRow, waiting: Waiting) -> None:
 
 def _check_backfill(state: State, row: ScheduleRow, backfill: Backfill) -> None:
     name = f"backfill {backfill.id} of {row.id}"
-    left = len(backfill.waiting) + len(backfill.buffer)
-    assert backfill.launched + backfill.skipped + left == backfill.total, (
+    remaining = len(backfill.waiting) + len(backfill.buffer)
+    assert backfill.launched + backfill.skipped + remaining == backfill.total, (
         f"{name}: the counts do not add up"
     )
-    runs, is_done = backfill.runs, left == 0
+    runs, is_done = backfill.runs, remaining == 0
     if runs is not None:
         ended = runs.succeeded + runs.failed + runs.cancelled
         assert ended + len(runs.active) == backfill.launched, f"{name}: has lost runs"
@@ -133,11 +140,11 @@ def _check_backfill(state: State, row: ScheduleRow, backfill: Backfill) -> None:
             is_done = is_done and (runs.is_stopped or not runs.active)
     assert is_done == (backfill.finished_ms > 0), f"{name}: wrong finished_ms"
     active = {nominal_of(state, each) for each in state.tables.runs.get(row.id, ())}
-    assert next_in_line(state, row, backfill, active) is None, (
+    assert next_backfill_position(state, row, backfill, active) is None, (
         f"{name}: an occurrence waits although it could start"
     )
-    ticks = bool(backfill.per_minute and backfill.waiting)
-    assert ticks == (backfill.timer is not None), f"{name}: missing or needless timer"
+    needs_timer = bool(backfill.per_minute and backfill.waiting)
+    assert needs_timer == (backfill.timer is not None), f"{name}: missing or needless timer"
     assert backfill.timer is None or backfill.timer.due_ms == backfill.next_ms, (
         f"{name}: the timer does not match next_ms"
     )

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import JobChanges
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_run, extra_of
-from cluster.machine.schedules.recent_history import record
-from cluster.machine.schedules.run_option_and_workflow_tables import follow
+from cluster.machine.schedules.recent_history import record_event
+from cluster.machine.schedules.run_option_and_workflow_tables import attach_links
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
 from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.state import State
@@ -25,7 +25,7 @@ MAX_EXECUTIONS = "max_executions"
 EXHAUSTED = "exhausted"
 NO_WORKFLOW_ROOM = "too_many_workflows"
 UNCHANGED = JobChanges()
-PLANNED = frozenset(("launched", "late"))  # the launches that count towards `max_executions`
+PLANNED_KINDS = frozenset(("launched", "late"))  # the launches that count towards `max_executions`
 
 
 def launch(
@@ -47,20 +47,23 @@ def launch(
     else:
         start_ms = runs.starts.pop(nominal_ms, 0) if runs is not None else 0
         timezone = runs.timezone if runs is not None else None
-    logical, flow = LogicalTime(nominal_ms, start_ms, timezone or row.plan.timezone, row.id), None
+    logical, workflow = (
+        LogicalTime(nominal_ms, start_ms, timezone or row.plan.timezone, row.id),
+        None,
+    )
     if row.id not in tables.schedule_workflows.by_id:
         run_id = _create_job(state, row, logical, changes, effects)
-    elif (flow := _create_workflow(state, row, logical)) is not None:
-        run_id = flow.id
+    elif (workflow := _create_workflow(state, row, logical)) is not None:
+        run_id = workflow.id
     else:
         if backfill is not None:
             backfill.count_skip(nominal_ms, NO_WORKFLOW_ROOM)
-        record(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=NO_WORKFLOW_ROOM)
+        record_event(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=NO_WORKFLOW_ROOM)
         return 0
     row.last_fire_ms, row.last_job_id = nominal_ms, run_id
     row.run_count += 1
-    record(state, row, effects, kind, nominal_ms=nominal_ms, job_id=run_id)
-    if kind in PLANNED:
+    record_event(state, row, effects, kind, nominal_ms=nominal_ms, job_id=run_id)
+    if kind in PLANNED_KINDS:
         _count_execution(state, row, nominal_ms, effects)
     if backfill is not None:
         backfill.launched += 1
@@ -68,11 +71,11 @@ def launch(
         runs.active[run_id] = None
     if row.id in tables.run_index.by_id:
         run = RunRecord(nominal_ms, start_ms, run_id, lifecycle.RUNNING, kind, state.now_ms)
-        run.backfill_id, run.is_workflow = backfill.id if backfill else 0, flow is not None
+        run.backfill_id, run.is_workflow = backfill.id if backfill else 0, workflow is not None
         run.timezone = logical.timezone
         tables.run_index.add(state, row.id, run)
-    if flow is not None:
-        at_once(advance(state, flow, effects))  # last, because the workflow may end at once
+    if workflow is not None:
+        run_to_end(advance(state, workflow, effects))  # last, because the workflow may end at once
     return run_id
 
 
@@ -81,10 +84,10 @@ def _create_workflow(state: State, row: ScheduleRow, logical: LogicalTime) -> Wo
     if not state.tables.workflows.has_room(state, stored.steps):
         return None
     request = SubmitWorkflow(row.spec.name, stored.steps, timeout_ms=stored.timeout_ms)
-    flow = add_workflow(state, request)
-    flow.schedule_id, flow.logical = row.id, logical
-    state.tables.add_run(row.id, flow.id)
-    return flow
+    workflow = add_workflow(state, request)
+    workflow.schedule_id, workflow.logical = row.id, logical
+    state.tables.add_run(row.id, workflow.id)
+    return workflow
 
 
 def _create_job(
@@ -99,7 +102,7 @@ def _create_job(
     if logical.start_ms:  # The commands of older feature levels have no data intervals.
         extra_of(job).logical = logical
     if state.tables.schedule_links.by_id:
-        follow(state, row.id, job_id)
+        attach_links(state, row.id, job_id)
     if row.queue_timeout_ms or row.total_timeout_ms:
         now_ms = state.now_ms
         expires_at_ms = now_ms + row.queue_timeout_ms if row.queue_timeout_ms else 0
@@ -116,7 +119,11 @@ def forget_used_starts(row: ScheduleRow) -> None:
         times = (*waiting.late, *waiting.buffer, *(each.nominal_ms for each in waiting.manual))
         row.starts = {each: starts[each] for each in times if each in starts} or None
     if row.zones:
-        row.zones = {at: zone for at, zone in row.zones.items() if at in (row.starts or ())} or None
+        row.zones = {
+            nominal_ms: zone
+            for nominal_ms, zone in row.zones.items()
+            if nominal_ms in (row.starts or ())
+        } or None
 
 
 def _count_execution(state: State, row: ScheduleRow, nominal_ms: int, effects: Effects) -> None:
@@ -124,7 +131,7 @@ def _count_execution(state: State, row: ScheduleRow, nominal_ms: int, effects: E
     row.executions += 1
     row.last_nominal_ms = max(row.last_nominal_ms, nominal_ms)
     if is_used_up(row) and row.ended != MAX_EXECUTIONS:
-        end(state, row, MAX_EXECUTIONS, effects)
+        end_schedule(state, row, MAX_EXECUTIONS, effects)
 
 
 def is_used_up(row: ScheduleRow) -> bool:
@@ -133,14 +140,14 @@ def is_used_up(row: ScheduleRow) -> bool:
 
 def plan_next(state: State, row: ScheduleRow, fire_ms: int, nominal_ms: int) -> None:
     """Set the timer for the next occurrence. With `fire_ms` 0, there is no next occurrence."""
-    unplan(state, row)
+    clear_next_occurrence(state, row)
     row.next_fire_ms = fire_ms
     row.next_nominal_ms = (nominal_ms or fire_ms) if fire_ms else 0
     if fire_ms:
         row.timer = state.timers.add(fire_ms, SCHEDULE, (row.id,))
 
 
-def unplan(state: State, row: ScheduleRow) -> None:
+def clear_next_occurrence(state: State, row: ScheduleRow) -> None:
     if row.timer is not None:
         state.timers.drop(row.timer)
         row.timer = None
@@ -149,11 +156,11 @@ def unplan(state: State, row: ScheduleRow) -> None:
     row.next_fire_ms = row.next_nominal_ms = 0
 
 
-def end(state: State, row: ScheduleRow, reason: str, effects: Effects) -> None:
+def end_schedule(state: State, row: ScheduleRow, reason: str, effects: Effects) -> None:
     """End a schedule. Waiting runs still start, unless `max_executions` has been reached."""
-    unplan(state, row)
+    clear_next_occurrence(state, row)
     row.ended = reason
-    record(state, row, effects, "ended", reason=reason)
+    record_event(state, row, effects, "ended", reason=reason)
     if reason == MAX_EXECUTIONS:
         drop_planned(state, row, reason, effects)
 
@@ -163,13 +170,13 @@ def drop_planned(state: State, row: ScheduleRow, reason: str, effects: Effects) 
     waiting = row.waiting
     if waiting is None:
         return
-    for column in (waiting.late, waiting.buffer):
-        if column:
-            record(
+    for queue in (waiting.late, waiting.buffer):
+        if queue:
+            record_event(
                 state, row, effects, "skipped",
-                nominal_ms=column[0], last_ms=column[-1], count=len(column), reason=reason,
+                nominal_ms=queue[0], last_ms=queue[-1], count=len(queue), reason=reason,
             )  # fmt: skip
-            del column[:]
+            del queue[:]
 
 
 def plan_of(cron: str, every_ms: int, next_fire_ms: int) -> Plan:

@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import DONE
 from cluster.machine.commands import JobChanges
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up, has_clean_up
@@ -25,9 +25,9 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of
 from cluster.machine.jobs.ending.cancel_while_running import end_run
-from cluster.machine.jobs.ending.failed_attempts import cancelled_for
+from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, UNCHANGED, drop_planned, launch
-from cluster.machine.schedules.recent_history import record
+from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.run_outcome_tracking import (
     created_ms_of,
     nominal_of,
@@ -47,7 +47,7 @@ STOP_GRACE_MS = 30_000  # time for a worker to report a run that was asked to st
 REPLACED_TEXT = "a newer occurrence of its schedule took its place"
 
 # These policies skip or stop runs, so an on-time occurrence goes before late ones.
-IMPATIENT = frozenset(("skip", "cancel_other", "terminate_other"))
+NON_QUEUEING_POLICIES = frozenset(("skip", "cancel_other", "terminate_other"))
 
 
 class Offer(Struct):
@@ -72,14 +72,14 @@ class Offer(Struct):
     def wait(self, state: State, effects: Effects) -> int:
         manual = self.kind == "triggered"
         self.line.append(ManualRun(self.nominal_ms, self.changes) if manual else self.nominal_ms)
-        record(state, self.row, effects, "buffered", nominal_ms=self.nominal_ms)
+        record_event(state, self.row, effects, "buffered", nominal_ms=self.nominal_ms)
         return 0
 
     def skip(self, state: State, effects: Effects, reason: str, nominal_ms: int = 0) -> int:
         nominal_ms = nominal_ms or self.nominal_ms
         if self.backfill is not None:
             self.backfill.count_skip(nominal_ms, reason)
-        record(state, self.row, effects, "skipped", nominal_ms=nominal_ms, reason=reason)
+        record_event(state, self.row, effects, "skipped", nominal_ms=nominal_ms, reason=reason)
         return 0
 
 
@@ -145,7 +145,7 @@ def _stop_others(
     runs = sorted(overlapping_runs(state, offer.row))
     stopped = [run_id for run_id in runs if _stop_run(state, run_id, stop, effects)]
     if stopped:
-        record(
+        record_event(
             state, offer.row, effects, "cancelled_other",
             nominal_ms=offer.nominal_ms, count=len(stopped), reason=reason, job_id=stopped[0],
         )  # fmt: skip
@@ -164,10 +164,13 @@ def _stop_run(
 
 def cancel_run(state: State, run_id: int, reason: str, effects: Effects) -> bool:
     """Cancel a run as a client would. Return False if it is already stopping."""
-    flow = state.tables.workflows.by_id.get(run_id)
-    if flow is not None:
+    workflow = state.tables.workflows.by_id.get(run_id)
+    if workflow is not None:
         command = CancelWorkflow(run_id, reason)
-        return flow.cancelled is None and at_once(cancel_workflow(state, command, effects)) is DONE
+        return (
+            workflow.cancelled is None
+            and run_to_end(cancel_workflow(state, command, effects)) is DONE
+        )
     job = state.mutable_job(run_id)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         cancel_one(state, job, reason, effects)
@@ -182,7 +185,7 @@ def _clean_up(state: State, job_id: int, effects: Effects) -> bool:
     """Start the clean-up of a durable function's run. No later occurrence cuts the clean-up short.
     Return False if the run was already cancelled."""
     job = state.mutable_job(job_id)
-    if job is None or cancelled_for(state, job) is not None:
+    if job is None or cancellation_reason(state, job) is not None:
         return False
     return begin_clean_up(state, job, REPLACED_TEXT, effects)
 
@@ -241,12 +244,12 @@ def waiting_of(row: ScheduleRow) -> Waiting:
 def offer_planned(state: State, row: ScheduleRow, nominal_ms: int, effects: Effects) -> int:
     """Apply the overlap policy to an on-time occurrence. Return the new job's id, or 0."""
     if row.ended == MAX_EXECUTIONS:
-        record(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=MAX_EXECUTIONS)
+        record_event(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=MAX_EXECUTIONS)
         return 0
     if row.overlap == "allow_all" or not overlapping_runs(state, row):
         return launch(state, row, nominal_ms, effects, "launched")
-    line = waiting_of(row).buffer
-    return POLICIES[row.overlap](state, Offer(row, "launched", nominal_ms, line), effects)
+    queue = waiting_of(row).buffer
+    return POLICIES[row.overlap](state, Offer(row, "launched", nominal_ms, queue), effects)
 
 
 def offer_manual(
@@ -254,25 +257,27 @@ def offer_manual(
 ) -> int:
     if overlap == "allow_all" or not overlapping_runs(state, row):
         return launch(state, row, state.now_ms, effects, "triggered", changes)
-    line = waiting_of(row).manual
-    offer = Offer(row, "triggered", state.now_ms, line, changes)
+    queue = waiting_of(row).manual
+    offer = Offer(row, "triggered", state.now_ms, queue, changes)
     return POLICIES[overlap](state, offer, effects)
 
 
 def add_late(state: State, row: ScheduleRow, late: Sequence[int], effects: Effects) -> None:
     """Queue late occurrences for catch-up, oldest first. Beyond LATE_MAX the oldest are dropped."""
-    line = waiting_of(row).late
-    line.extend(late)
-    record(state, row, effects, "catchup", nominal_ms=late[0], last_ms=late[-1], count=len(late))
+    queue = waiting_of(row).late
+    queue.extend(late)
+    record_event(
+        state, row, effects, "catchup", nominal_ms=late[0], last_ms=late[-1], count=len(late)
+    )
     if row.ended == MAX_EXECUTIONS:
         drop_planned(state, row, MAX_EXECUTIONS, effects)
-    excess = len(line) - LATE_MAX
+    excess = len(queue) - LATE_MAX
     if excess > 0:
-        record(
-            state, row, effects, "skipped", nominal_ms=line[0], last_ms=line[excess - 1],
+        record_event(
+            state, row, effects, "skipped", nominal_ms=queue[0], last_ms=queue[excess - 1],
             count=excess, reason="backlog_full",
         )  # fmt: skip
-        del line[:excess]
+        del queue[:excess]
 
 
 # -- when there is room --------------------------------------------------------------------------
@@ -307,10 +312,10 @@ def release(state: State, row: ScheduleRow, effects: Effects) -> None:
         manual = waiting.manual.pop(0)
         launch(state, row, manual.nominal_ms, effects, "triggered", manual.changes)
     while not row.paused and (waiting.late or waiting.buffer) and has_room(state, row, row.overlap):
-        line, kind = _next_line(row, waiting)
-        launch(state, row, line.pop(0), effects, kind)
+        queue, kind = _next_queue(row, waiting)
+        launch(state, row, queue.pop(0), effects, kind)
     for backfill in waiting.backfills.values():
-        _release_backfill(state, row, backfill, effects)
+        _start_backfill_runs(state, row, backfill, effects)
     if not (waiting.late or waiting.buffer or waiting.manual or waiting.backfills):
         row.waiting = None
 
@@ -327,50 +332,52 @@ def backfill_has_room(state: State, row: ScheduleRow, backfill: Backfill) -> boo
     return has_room(state, row, backfill.overlap)
 
 
-def _next_line(row: ScheduleRow, waiting: Waiting) -> tuple[Any, str]:
+def _next_queue(row: ScheduleRow, waiting: Waiting) -> tuple[Any, str]:
     """Choose whether a schedule launches a buffered or a late occurrence next. Return that queue
     and the kind of launch. The earlier nominal time wins, except that an occurrence that replaced
     other runs does not wait behind late ones."""
     late, buffer = waiting.late, waiting.buffer
-    if buffer and (not late or row.overlap in IMPATIENT or buffer[0] < late[0]):
+    if buffer and (not late or row.overlap in NON_QUEUEING_POLICIES or buffer[0] < late[0]):
         return buffer, "launched"
     return late, "late"
 
 
-def _release_backfill(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -> None:
+def _start_backfill_runs(
+    state: State, row: ScheduleRow, backfill: Backfill, effects: Effects
+) -> None:
     if backfill.finished_ms:
         return
-    line = backfill.buffer if backfill.per_minute else backfill.waiting
-    if line and backfill_has_room(state, row, backfill):
+    queue = backfill.buffer if backfill.per_minute else backfill.waiting
+    if queue and backfill_has_room(state, row, backfill):
         runs = state.tables.runs.get(row.id, ()) if backfill.max_parallel else ()
         active = {nominal_of(state, each) for each in runs}
         # A deleted schedule with this id may have left runs. They do not run the current
         # definition, so the backfill waits for them and then runs their dates too.
-        held = {nominal_of(state, r) for r in runs if created_ms_of(state, r) < row.created_ms}
-        while (at := next_in_line(state, row, backfill, held)) is not None:
-            offer = Offer(row, "backfilled", line.pop(at), line, backfill=backfill)
-            if reason := _why_needless(state, offer, active):
+        blocked = {nominal_of(state, r) for r in runs if created_ms_of(state, r) < row.created_ms}
+        while (position := next_backfill_position(state, row, backfill, blocked)) is not None:
+            offer = Offer(row, "backfilled", queue.pop(position), queue, backfill=backfill)
+            if reason := _skip_reason(state, offer, active):
                 offer.skip(state, effects, reason)
             else:
                 offer.launch(state, effects)
     finish_if_done(state, row, backfill, effects)
 
 
-def next_in_line(
-    state: State, row: ScheduleRow, backfill: Backfill, held: Container[int]
+def next_backfill_position(
+    state: State, row: ScheduleRow, backfill: Backfill, blocked: Container[int]
 ) -> int | None:
-    """Return the position of the occurrence that a backfill may start now, or None. The `held`
+    """Return the position of the occurrence that a backfill may start now, or None. The `blocked`
     occurrences cannot start yet, but count against the backfill's `max_parallel`."""
-    line, runs = backfill.buffer if backfill.per_minute else backfill.waiting, backfill.runs
-    if not line or not backfill_has_room(state, row, backfill):
+    queue, runs = backfill.buffer if backfill.per_minute else backfill.waiting, backfill.runs
+    if not queue or not backfill_has_room(state, row, backfill):
         return None
     if runs is None or not runs.max_parallel:
         return 0
-    places = min(runs.max_parallel - len(runs.active), len(line))
-    return next((at for at in range(places) if line[at] not in held), None)
+    capacity = min(runs.max_parallel - len(runs.active), len(queue))
+    return next((position for position in range(capacity) if queue[position] not in blocked), None)
 
 
-def _why_needless(state: State, offer: Offer, active: Container[int]) -> str:
+def _skip_reason(state: State, offer: Offer, active: Container[int]) -> str:
     """Return why a backfill skips this occurrence, or an empty string. The leader leaves out the
     occurrences that have succeeded, but more may succeed while the backfill waits."""
     runs = offer.backfill.runs if offer.backfill is not None else None
@@ -397,7 +404,7 @@ def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -
     if backfill.max_parallel:
         backfill.buffer.append(nominal_ms)
         state.schedules_freed[row.id] = None
-    elif reason := _why_needless(state, offer, ()):
+    elif reason := _skip_reason(state, offer, ()):
         offer.skip(state, effects, reason)
     elif overlapping_runs(state, row):
         POLICIES[backfill.overlap](state, offer, effects)
@@ -409,7 +416,7 @@ def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -
     finish_if_done(state, row, backfill, effects)
 
 
-def ticks_due(state: State, due_ms: int, schedule_ids: Sequence[str], effects: Effects) -> None:
+def backfills_due(state: State, due_ms: int, schedule_ids: Sequence[str], effects: Effects) -> None:
     """Advance each rate-limited backfill that is due by one occurrence. A schedule with two due
     backfills is listed twice. This is a timer handler."""
     for schedule_id in dict.fromkeys(schedule_ids):
@@ -431,7 +438,7 @@ def finish_if_done(state: State, row: ScheduleRow, backfill: Backfill, effects: 
         runs.starts = {}
     if runs is None or not (runs.max_parallel and runs.active):
         backfill.finished_ms = state.now_ms
-        record(
+        record_event(
             state, row, effects, "backfill_finished",
             count=backfill.launched, reason=backfill.note,
         )  # fmt: skip

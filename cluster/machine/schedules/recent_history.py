@@ -15,7 +15,7 @@ from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
-from cluster.machine.tables import ScheduleRow, nominals
+from cluster.machine.tables import ScheduleRow, nominal_times
 from cluster.machine.time.correct_one_timestamp import Shift
 from cluster.schedule_timing_types import Missed
 
@@ -23,16 +23,16 @@ EVENTS_MAX = 20
 OUTCOMES_MAX = 20
 REASONS_MAX = 50  # distinct reasons in the totals; the leader uses about a dozen
 
-LAUNCHES = frozenset(("launched", "late", "triggered", "backfilled"))
-OMISSIONS = frozenset(("skipped", "missed", "merged"))
-FOLDED = OMISSIONS | {"buffered"}
+LAUNCH_KINDS = frozenset(("launched", "late", "triggered", "backfilled"))
+NOT_RUN_KINDS = frozenset(("skipped", "missed", "merged"))
+MERGEABLE_KINDS = NOT_RUN_KINDS | {"buffered"}
 MERGED = "merged"
 
 _FIELDS = 3  # integers per outcome: job id with state, nominal time, end time
 _STATE_BITS = 3
 
 
-def record(
+def record_event(
     state: State,
     row: ScheduleRow,
     effects: Effects,
@@ -49,21 +49,21 @@ def record(
         state.now_ms, kind, nominal_ms, last_ms or nominal_ms, count, reason, job_id
     )
     effects.schedule_events.append((row.id, event))
-    if kind in LAUNCHES:
+    if kind in LAUNCH_KINDS:
         return
-    if kind in OMISSIONS:
+    if kind in NOT_RUN_KINDS:
         row.skipped_count += count
         _count_missed(state, reason, count)
-    _remember(row, event, keeps_catchup=state.level >= LEVEL_5)
+    _store_event(row, event, keeps_catchup=state.level >= LEVEL_5)
 
 
 def _count_missed(state: State, reason: str, count: int) -> None:
-    known = reason in state.missed or len(state.missed) < REASONS_MAX
-    name = reason if known else "other"
-    state.missed[name] = state.missed.get(name, 0) + count
+    is_tracked = reason in state.missed_occurrences or len(state.missed_occurrences) < REASONS_MAX
+    name = reason if is_tracked else "other"
+    state.missed_occurrences[name] = state.missed_occurrences.get(name, 0) + count
 
 
-def _remember(row: ScheduleRow, event: ScheduleEvent, keeps_catchup: bool) -> None:
+def _store_event(row: ScheduleRow, event: ScheduleEvent, keeps_catchup: bool) -> None:
     """Store or merge an event. With `keeps_catchup`, the latest catch-up event is never evicted,
     because it shows which runs were late."""
     if row.events is None:
@@ -78,13 +78,13 @@ def _remember(row: ScheduleRow, event: ScheduleEvent, keeps_catchup: bool) -> No
         return
     events.append(event)
     if len(events) > EVENTS_MAX:
-        catchups = [at for at, each in enumerate(events) if each.kind == "catchup"]
+        catchups = [index for index, each in enumerate(events) if each.kind == "catchup"]
         del events[keeps_catchup and catchups == [0]]
 
 
 def _can_merge(last: ScheduleEvent, event: ScheduleEvent) -> bool:
     return (
-        event.kind in FOLDED
+        event.kind in MERGEABLE_KINDS
         and (last.kind, last.reason) == (event.kind, event.reason)
         and last.last_ms < event.nominal_ms
     )
@@ -96,7 +96,7 @@ def record_missed(
     """Record occurrences that the leader decided not to launch."""
     for each in missed:
         kind = "merged" if each.reason == MERGED else "missed"
-        record(
+        record_event(
             state, row, effects, kind,
             nominal_ms=each.first_ms, last_ms=each.last_ms, count=each.count, reason=each.reason,
         )  # fmt: skip
@@ -114,12 +114,12 @@ def note_outcome(
     """Record the end of a run, replacing an earlier end if the job was retried. With
     `keeps_success`, the last success is never evicted, because users ask how long ago it was."""
     if row.recent is None:
-        row.recent = nominals()
+        row.recent = nominal_times()
     recent = row.recent
     code = run_id << _STATE_BITS | (outcome - lifecycle.COMPLETED)
-    for at in range(0, len(recent), _FIELDS):
-        if recent[at] >> _STATE_BITS == run_id:
-            recent[at], recent[at + 2] = code, ended_ms
+    for index in range(0, len(recent), _FIELDS):
+        if recent[index] >> _STATE_BITS == run_id:
+            recent[index], recent[index + 2] = code, ended_ms
             return
     recent.extend((code, nominal_ms, ended_ms))
     if len(recent) > OUTCOMES_MAX * _FIELDS:
@@ -130,14 +130,14 @@ def note_outcome(
 
 def shift_outcomes(recent: array[int], shift: Shift) -> None:
     """Adjust the end times after the cluster's time was set back."""
-    for at in range(_FIELDS - 1, len(recent), _FIELDS):
-        recent[at] = shift.correct_past(recent[at])
+    for index in range(_FIELDS - 1, len(recent), _FIELDS):
+        recent[index] = shift.correct_past(recent[index])
 
 
 def outcomes(row: ScheduleRow) -> Iterator[tuple[int, int, int, int]]:
     """Yield `(job id, state, nominal_ms, ended_ms)` for the last finished runs, oldest first."""
     recent = tuple(row.recent or ())  # Copy, because another thread may be the reader.
-    for at in range(0, len(recent), _FIELDS):
-        code = recent[at]
+    for index in range(0, len(recent), _FIELDS):
+        code = recent[index]
         state = lifecycle.COMPLETED + (code & ((1 << _STATE_BITS) - 1))
-        yield code >> _STATE_BITS, state, recent[at + 1], recent[at + 2]
+        yield code >> _STATE_BITS, state, recent[index + 1], recent[index + 2]

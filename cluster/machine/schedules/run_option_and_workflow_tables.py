@@ -98,7 +98,7 @@ def store(state: State, command: PutSchedule, schedule_id: str) -> None:
         table.put(ScheduleLinks(schedule_id))
 
 
-def follow(state: State, schedule_id: str, job_id: int) -> None:
+def attach_links(state: State, schedule_id: str, job_id: int) -> None:
     """Attach a schedule's callbacks, locks, keys and notes to a new run, before it can be
     assigned."""
     row = state.tables.schedule_links.find(schedule_id)

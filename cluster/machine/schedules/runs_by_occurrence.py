@@ -103,12 +103,12 @@ class RunIndex(Rows[str, ScheduleRuns]):
         """Record a new run, in place of an earlier run of the same occurrence."""
         row = self._rows[schedule_id]
         records = row.records
-        at = bisect_left(records, record.nominal_ms, key=_nominal_ms)
-        if at < len(records) and records[at].nominal_ms == record.nominal_ms:
-            record.count += records[at].count
-            records[at] = record
+        index = bisect_left(records, record.nominal_ms, key=_nominal_ms)
+        if index < len(records) and records[index].nominal_ms == record.nominal_ms:
+            record.count += records[index].count
+            records[index] = record
             return
-        records.insert(at, record)
+        records.insert(index, record)
         keep, owner = row.keep, prefix_owner(schedule_id)
         if not self._usage.has_room(state, owner, 1, limit=RECORDS_MAX, share=RECORDS_SHARE):
             keep = min(keep, max(RECORDS_MAX // len(self._rows), SHARE_MIN))

@@ -15,7 +15,7 @@ from cluster.machine.tables import (
     ScheduleRow,
     Waiting,
     new_waiting,
-    nominals,
+    nominal_times,
 )
 from cluster.schedule_timing_types import Plan
 
@@ -79,15 +79,15 @@ class ScheduleEntry(Struct, array_like=True, gc=False):
 # -- snapshot conversion ---------------------------------------------------------------------------
 # Converts schedule rows to snapshot entries and back. Active runs are derived from the jobs.
 
-NOTHING = new_waiting()
+NO_WAITING = new_waiting()
 
 
 def weight(rows: Sequence[ScheduleRow]) -> int:
     """Estimate the bytes that these rows take in a snapshot."""
-    return sum(len(row.payload) + 9 * _numbers(row.waiting) for row in rows)
+    return sum(len(row.payload) + 9 * _waiting_count(row.waiting) for row in rows)
 
 
-def _numbers(waiting: Waiting | None) -> int:
+def _waiting_count(waiting: Waiting | None) -> int:
     if waiting is None:
         return 0
     backfills = sum(len(each.waiting) + len(each.buffer) for each in waiting.backfills.values())
@@ -95,7 +95,7 @@ def _numbers(waiting: Waiting | None) -> int:
 
 
 def schedule_entry(row: ScheduleRow, needs_replan: bool = False) -> ScheduleEntry:
-    waiting = row.waiting or NOTHING
+    waiting = row.waiting or NO_WAITING
     return ScheduleEntry(
         row.id, row.spec, row.payload, row.cron, row.every_ms, row.next_fire_ms, row.created_ms,
         row.queue_timeout_ms, row.total_timeout_ms, row.paused, row.note, row.last_fire_ms,
@@ -123,29 +123,29 @@ def _backfill_entry(backfill: Backfill) -> BackfillEntry:
     )  # fmt: skip
 
 
-def schedule_row(s: ScheduleEntry) -> ScheduleRow:
+def schedule_row(entry: ScheduleEntry) -> ScheduleRow:
     """Build a row from a snapshot entry. The caller sets its timers."""
     return ScheduleRow(
-        s.id, s.spec, s.payload, s.cron, s.every_ms, s.next_fire_ms, s.created_ms,
-        s.queue_timeout_ms, s.total_timeout_ms, s.paused, s.note, s.last_fire_ms, s.last_job_id,
-        s.run_count, s.skipped_count, None,
-        s.plan, s.overlap, s.max_executions,
-        s.executions, s.version, s.changed_ms, s.ended, s.next_nominal_ms, s.last_nominal_ms,
-        s.accounted_ms, s.next_backfill_id, _waiting(s),
-        nominals(s.recent) if s.recent else None, s.events or None,
-        nominals(s.ran_ahead) if s.ran_ahead else None, s.starts, s.zones,
+        entry.id, entry.spec, entry.payload, entry.cron, entry.every_ms, entry.next_fire_ms,
+        entry.created_ms, entry.queue_timeout_ms, entry.total_timeout_ms, entry.paused, entry.note,
+        entry.last_fire_ms, entry.last_job_id, entry.run_count, entry.skipped_count, None,
+        entry.plan, entry.overlap, entry.max_executions,
+        entry.executions, entry.version, entry.changed_ms, entry.ended, entry.next_nominal_ms,
+        entry.last_nominal_ms, entry.accounted_ms, entry.next_backfill_id, _waiting(entry),
+        nominal_times(entry.recent) if entry.recent else None, entry.events or None,
+        nominal_times(entry.ran_ahead) if entry.ran_ahead else None, entry.starts, entry.zones,
     )  # fmt: skip
 
 
-def _waiting(s: ScheduleEntry) -> Waiting | None:
-    if not (s.late or s.buffer or s.manual or s.backfills):
+def _waiting(entry: ScheduleEntry) -> Waiting | None:
+    if not (entry.late or entry.buffer or entry.manual or entry.backfills):
         return None
     backfills = {
         each.id: Backfill(
             each.id, each.overlap, each.per_minute, each.note, each.created_ms, each.total,
-            nominals(each.waiting), nominals(each.buffer), each.launched, each.skipped,
-            each.finished_ms, each.next_ms, runs=s.backfill_runs.get(each.id),
+            nominal_times(each.waiting), nominal_times(each.buffer), each.launched, each.skipped,
+            each.finished_ms, each.next_ms, runs=entry.backfill_runs.get(each.id),
         )
-        for each in s.backfills
+        for each in entry.backfills
     }  # fmt: skip
-    return Waiting(nominals(s.late), nominals(s.buffer), s.manual, backfills)
+    return Waiting(nominal_times(entry.late), nominal_times(entry.buffer), entry.manual, backfills)

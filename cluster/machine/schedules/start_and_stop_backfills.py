@@ -8,9 +8,9 @@ from cluster.machine.commands import StartBackfill, StopBackfill
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.commands import CancelBackfill, StartDatedBackfill
 from cluster.machine.schedules.overlap import cancel_run, tick, waiting_of
-from cluster.machine.schedules.recent_history import record
+from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.state import State
-from cluster.machine.tables import Backfill, BackfillRuns, Waiting, nominals
+from cluster.machine.tables import Backfill, BackfillRuns, Waiting, nominal_times
 
 OPEN_MAX = 5
 KEPT_MAX = 10  # per schedule; finished backfills are evicted first
@@ -27,10 +27,10 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
     waiting = waiting_of(row)
     if sum(not each.finished_ms for each in waiting.backfills.values()) >= OPEN_MAX:
         return Rejected.FULL
-    _make_room(waiting)
+    _evict_finished(waiting)
     backfill = Backfill(
         row.next_backfill_id, command.overlap, command.per_minute, command.note, state.now_ms,
-        len(command.nominals), nominals(command.nominals), nominals(),
+        len(command.nominals), nominal_times(command.nominals), nominal_times(),
     )  # fmt: skip
     if isinstance(command, StartDatedBackfill):
         if command.newest_first:
@@ -43,7 +43,7 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
         )  # fmt: skip
     row.next_backfill_id += 1
     waiting.backfills[backfill.id] = backfill
-    record(
+    record_event(
         state, row, effects, "backfill_started", nominal_ms=command.nominals[0],
         last_ms=command.nominals[-1], count=backfill.total, reason=command.note,
     )  # fmt: skip
@@ -53,7 +53,7 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
     return BackfillStarted(backfill.id)
 
 
-def _make_room(waiting: Waiting) -> None:
+def _evict_finished(waiting: Waiting) -> None:
     finished = [each.id for each in waiting.backfills.values() if each.finished_ms]
     while len(waiting.backfills) >= KEPT_MAX:
         del waiting.backfills[finished.pop(0)]
@@ -77,11 +77,11 @@ def stop_backfill(state: State, command: StopBackfill, effects: Effects) -> Resu
     if backfill.timer is not None:
         state.timers.drop(backfill.timer)
         backfill.timer, backfill.next_ms = None, 0
-    left = len(backfill.waiting) + len(backfill.buffer)
-    backfill.skipped += left
-    backfill.waiting, backfill.buffer = nominals(), nominals()
+    remaining = len(backfill.waiting) + len(backfill.buffer)
+    backfill.skipped += remaining
+    backfill.waiting, backfill.buffer = nominal_times(), nominal_times()
     backfill.finished_ms = state.now_ms
-    record(state, row, effects, "backfill_stopped", count=left, reason=backfill.note)
+    record_event(state, row, effects, "backfill_stopped", count=remaining, reason=backfill.note)
     for run_id in cancelled:
         cancel_run(state, run_id, f"backfill {backfill.id} was cancelled", effects)
     return DONE

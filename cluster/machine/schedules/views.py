@@ -113,17 +113,19 @@ def schedules(
     """Return a page of schedules after `after_id`, ordered by id, optionally only of `queues`."""
     table = state.tables.schedules
     ids = table.irange(minimum=after_id or None, inclusive=(False, True))
-    rows = (row for i in ids if _is_of(state, queues, row := table[i]))
+    rows = (row for i in ids if _is_in_queues(state, queues, row := table[i]))
     return [_schedule(state, row) for row in islice(rows, limit)]
 
 
-def _is_of(state: State, queues: QueueSet | None, row: ScheduleRow) -> bool:
+def _is_in_queues(state: State, queues: QueueSet | None, row: ScheduleRow) -> bool:
     if queues is None:
         return True
-    if not queues.have(row.spec.queue):
+    if not queues.includes(row.spec.queue):
         return False
     workflow = state.tables.schedule_workflows.find(row.id)
-    return workflow is None or all(map(queues.have, {step.spec.queue for step in workflow.steps}))
+    return workflow is None or all(
+        map(queues.includes, {step.spec.queue for step in workflow.steps})
+    )
 
 
 def next_schedules(
@@ -131,11 +133,11 @@ def next_schedules(
 ) -> Search[list[ScheduleView]]:
     """Return the schedules that fire next, the soonest first."""
 
-    def place(row: ScheduleRow) -> tuple[int, str] | None:
-        is_shown = row.next_fire_ms and not row.paused and _is_of(state, queues, row)
+    def sort_key(row: ScheduleRow) -> tuple[int, str] | None:
+        is_shown = row.next_fire_ms and not row.paused and _is_in_queues(state, queues, row)
         return (row.next_fire_ms, row.id) if is_shown else None
 
-    soonest = yield from first_by(list(dict.values(state.tables.schedules)), place, limit)
+    soonest = yield from first_by(list(dict.values(state.tables.schedules)), sort_key, limit)
     return [_schedule(state, row) for row in soonest]
 
 
@@ -179,10 +181,12 @@ def unstarted_runs(state: State, schedule_id: str) -> list[LogicalTime]:
         return []
     zones, timezone = row.zones or {}, row.plan.timezone
     planned = (*row.waiting.late, *row.waiting.buffer)
-    found = [LogicalTime(at, 0, zones.get(at, timezone)) for at in planned]
-    for each in row.waiting.backfills.values():
-        zone = (each.runs.timezone if each.runs is not None else "") or timezone
-        found += (LogicalTime(at, 0, zone) for at in (*each.waiting, *each.buffer))
+    found = [LogicalTime(nominal_ms, 0, zones.get(nominal_ms, timezone)) for nominal_ms in planned]
+    for backfill in row.waiting.backfills.values():
+        zone = (backfill.runs.timezone if backfill.runs is not None else "") or timezone
+        found += (
+            LogicalTime(nominal_ms, 0, zone) for nominal_ms in (*backfill.waiting, *backfill.buffer)
+        )
     return found
 
 
@@ -202,7 +206,7 @@ def calendar_days(state: State) -> Mapping[str, frozenset[int]]:
 
 def missed(state: State) -> dict[str, int]:
     """Count the occurrences that were not run since the cluster began, by reason."""
-    return dict(state.missed)
+    return dict(state.missed_occurrences)
 
 
 def last_successes(state: State) -> Callable[[], dict[str, tuple[int, int]]]:
@@ -216,11 +220,12 @@ def last_successes(state: State) -> Callable[[], dict[str, tuple[int, int]]]:
     def ended_ms() -> dict[str, tuple[int, int]]:
         found: dict[str, tuple[int, int]] = {}
         for row in rows:
-            ends = [
-                at_ms if how == lifecycle.COMPLETED else 0 for _, how, _, at_ms in outcomes(row)
+            success_times = [
+                at_ms if outcome == lifecycle.COMPLETED else 0
+                for _, outcome, _, at_ms in outcomes(row)
             ]
-            if ends:
-                found[row.id] = max(ends), row.created_ms
+            if success_times:
+                found[row.id] = max(success_times), row.created_ms
         return found
 
     return ended_ms

@@ -19,14 +19,14 @@ from cluster.machine.event_rules import Rules
 from cluster.machine.incoming_webhooks import Hooks
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.queue_and_task_controls import EVERY
+from cluster.machine.queue_and_task_controls import ALL_QUEUES
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import Workflow
 
-FOUND_MAX = 10
-CHECKED_AT_ONCE = 2_000
+CROSSINGS_MAX = 10
+NAMES_PER_YIELD = 2_000
 
 # The description of a thing, and the names of the queues, locks and events that it connects.
 Link = tuple[str, Iterable[str]]
@@ -46,11 +46,11 @@ def queues_of(tables: Tables, job_ids: Iterable[int]) -> Iterator[str]:
 
 
 def find_crossings(state: State, tenants: Iterable[str]) -> Steps[list[str]]:
-    """Describe up to FOUND_MAX workers, jobs and other resources that link these tenants to the
+    """Describe up to CROSSINGS_MAX workers, jobs and other resources that link these tenants to the
     rest of the cell, and so prevent a split. The state does not change."""
-    moved, found, checked = frozenset(tenants), list[str](), 0
+    moved, crossings, checked = frozenset(tenants), list[str](), 0
     tables = state.tables
-    kinds = (
+    finders = (
         _workers,
         _job_links,
         _unique_keys,
@@ -58,25 +58,25 @@ def find_crossings(state: State, tenants: Iterable[str]) -> Steps[list[str]]:
         _workflows,
         _schedules,
         _triggers,
-        _messages,
+        _notifications,
     )
-    for text, names in chain.from_iterable(kind(tables) for kind in kinds):
+    for description, names in chain.from_iterable(finder(tables) for finder in finders):
         sides = set[bool]()
         for name in names:
-            sides.update((True, False) if name == EVERY else (prefix_owner(name) in moved,))
+            sides.update((True, False) if name == ALL_QUEUES else (prefix_owner(name) in moved,))
             checked += 1
-            if checked % CHECKED_AT_ONCE == 0:
+            if checked % NAMES_PER_YIELD == 0:
                 yield
         if len(sides) > 1:
-            found.append(text)
-            if len(found) == FOUND_MAX:
+            crossings.append(description)
+            if len(crossings) == CROSSINGS_MAX:
                 break
-    return found
+    return crossings
 
 
 def _workers(tables: Tables) -> Iterator[Link]:
     for row in tables.workers.values():
-        jobs = queues_of(tables, [*row.running, *tables.stopping.at_worker(row.id)])
+        jobs = queues_of(tables, [*row.running, *tables.stopping.attempts_on_worker(row.id)])
         yield f"the worker w{row.id} ({row.spec.name})", chain(row.spec.queues, jobs)
 
 
@@ -88,8 +88,11 @@ def _job_links(tables: Tables) -> Iterator[Link]:
         jobs = queues_of(tables, range(row.first, row.first + row.count))
         follow_ups = _callback_names(row.on_success, row.on_failure)
         yield f"a follow-up of job {row.first}", chain(jobs, follow_ups)
-    for turn in tables.lock_queues.rows():
-        yield f"a lock of job {turn.job_id}", chain(queues_of(tables, [turn.job_id]), turn.locks)
+    for lock_row in tables.lock_queues.rows():
+        yield (
+            f"a lock of job {lock_row.job_id}",
+            chain(queues_of(tables, [lock_row.job_id]), lock_row.locks),
+        )
 
 
 def _unique_keys(tables: Tables) -> Iterator[Link]:
@@ -133,13 +136,13 @@ def jobs_of(row: Workflow) -> Iterator[int]:
 
 def _schedules(tables: Tables) -> Iterator[Link]:
     for row in tables.schedules.values():
-        links, flow = tables.schedule_links.find(row.id), tables.schedule_workflows.find(row.id)
+        links, workflow = tables.schedule_links.find(row.id), tables.schedule_workflows.find(row.id)
         manual = row.waiting.manual if row.waiting is not None else ()
         names = chain(
             (row.id, row.spec.queue, *_locks(links.needs)),
             filter(None, (run.changes.queue for run in manual)),
             _callback_names(links.on_success, links.on_failure),
-            _step_names(flow.steps if flow is not None else ()),
+            _step_names(workflow.steps if workflow is not None else ()),
         )
         yield f"the schedule {row.id}", names
     for schedule_id, runs in tables.runs.items():
@@ -170,17 +173,17 @@ def _target(tenant: str, job: bytes) -> list[str]:
     return [queue] if queue else []
 
 
-def _messages(tables: Tables) -> Iterator[Link]:
+def _notifications(tables: Tables) -> Iterator[Link]:
     """Yield each undelivered notification with the names that it refers to. The jobs that deliver
     notifications belong to no tenant, but need the tenant's channel."""
     for incident in tables.incidents.rows():
         live = [job_id for job_id in incident.job_ids if job_id in tables.jobs]
         names = chain([incident.alert], queues_of(tables, live))
         yield f"an undelivered notification of the alert {incident.alert}", names
-    for asked in tables[Questions].open.values():
-        if asked.message in tables.jobs:
-            names = chain([asked.queue], queues_of(tables, [asked.message]))
-            yield f"an undelivered question of job {asked.job_id}", names
+    for question in tables[Questions].open.values():
+        if question.message in tables.jobs:
+            names = chain([question.queue], queues_of(tables, [question.message]))
+            yield f"an undelivered question of job {question.job_id}", names
 
 
 def _step_names(plans: Iterable[StepPlan]) -> Iterator[str]:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.machine import cells
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.base.yielding_generators import Steps, run_to_end
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import Effects, new_effects
 from cluster.machine.splits import (
@@ -29,8 +29,10 @@ from cluster.machine.state import State
 
 def ineligible_tenants(state: State, tenants: Iterable[str]) -> list[str]:
     """Return the tenants that have no API key or live in another cell."""
-    own, known = cells.own_cell(state), state.tables.keys.tenants
-    return [each for each in tenants if each not in known or cells.cell_of(state, each) != own]
+    own_cell, with_keys = cells.own_cell(state), state.tables.keys.tenants
+    return [
+        each for each in tenants if each not in with_keys or cells.cell_of(state, each) != own_cell
+    ]
 
 
 @reduces(BeginSplit)
@@ -42,7 +44,9 @@ def begin_split(state: State, command: BeginSplit, effects: Effects) -> Result:
         return DONE if is_repeat and row.stage != "cancelling" else Rejected.CONFLICT
     if ineligible_tenants(state, tenants) or command.cell in (cells.HOME, cells.own_cell(state)):
         return Rejected.NOT_READY
-    table.put(Split(table.next_number, command.cell, tenants, members, state.first_own_id))
+    table.put(
+        Split(table.next_number, command.cell, tenants, members, state.first_id_after_restore)
+    )
     effects.cells_changed = True
     return DONE
 
@@ -90,7 +94,7 @@ def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result
     has_room = cells.first_id(cell.number) > max(state.next_job_id, state.next_worker_id)
     if (
         not has_room
-        or row.incarnation != state.first_own_id
+        or row.incarnation != state.first_id_after_restore
         or ineligible_tenants(state, row.tenants)
     ):
         return Rejected.NOT_READY
@@ -100,7 +104,7 @@ def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result
     for tenant in row.tenants:
         cells.move_tenant(state, tenant, row.cell, effects)
     _restart_derived_state(state, effects)
-    if state.own_folder() in command.folders:
+    if state.data_folder() in command.folders:
         state.is_split_off = True
     else:
         yield from remove_tenants(state, row.tenants)
@@ -114,8 +118,8 @@ def drop_moved(state: State, command: DropMoved, effects: Effects) -> Steps[Resu
     somebody cancels it."""
     from cluster.machine.splitting.tenant_removal import remove_tenants
 
-    own, table = cells.own_cell(state), splits(state)
-    if any(cells.cell_of(state, tenant) == own for tenant in command.tenants):
+    own_cell, table = cells.own_cell(state), splits(state)
+    if any(cells.cell_of(state, tenant) == own_cell for tenant in command.tenants):
         return Rejected.NOT_READY
     tenants, now_ms = tuple(sorted({*command.tenants})), max(state.now_ms, 1)
     table.put(Split(table.next_number, "", tenants, stage="done", cut_ms=now_ms))
@@ -144,7 +148,7 @@ def found_cell(state: State) -> None:
     assert state.is_split_off and row is not None, "this replica has not been split off"
     cell = cells.cells(state).find(row.cell)
     assert cell is not None
-    at_once(keep_only_tenants(state, row.tenants))
+    run_to_end(keep_only_tenants(state, row.tenants))
     for each in [*table.rows()]:
         table.drop(each.number)
     table.put(replace(row, stage="done"))

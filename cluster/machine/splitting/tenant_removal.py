@@ -4,7 +4,7 @@ The removed work continues in the other cell, so it must not appear to end here.
 deleted directly, without the reducers that cancel jobs or release locks. No follow-up job is
 created, no worker is told to stop, nothing enters the history, and no effect is reported.
 
-Every table is either in REMOVED or in KEPT, which a test enforces.
+Every table is either in REMOVAL_STEPS or in KEPT_SECTIONS, which a test enforces.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cluster.machine.checkins import Checkins
 from cluster.machine.commands import DeleteSchedule
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import PastEvents
-from cluster.machine.durable.unconsumed_event_backlogs import AskedTopics, Backlogs
+from cluster.machine.durable.unconsumed_event_backlogs import AwaitedTopics, Backlogs
 from cluster.machine.effects import new_effects
 from cluster.machine.event_rules import Rules
 from cluster.machine.incoming_webhooks import Hooks
@@ -40,7 +40,7 @@ from cluster.machine.templates import Templates
 from cluster.machine.undo.deleted_tenant_cleanup import remove_queues
 from cluster.machine.workers.remembered_pools import PastPools
 
-REMOVED_AT_ONCE = 500
+REMOVALS_PER_YIELD = 500
 
 
 class Removal:
@@ -74,8 +74,10 @@ class Removal:
     def unique_keys(self) -> Iterator[None]:
         tables = self._tables
         for key, record in [*tables.uniques.items()]:
-            flow = tables.workflows.by_id.get(record.job_id)
-            queue = f"{flow.owner}." if flow is not None else queue_of(tables, record.job_id)
+            workflow = tables.workflows.by_id.get(record.job_id)
+            queue = (
+                f"{workflow.owner}." if workflow is not None else queue_of(tables, record.job_id)
+            )
             # An operator's key has no prefix. Once its job has ended, both sides keep it.
             if (
                 self._removes_setting(prefix_owner(key))
@@ -101,9 +103,9 @@ class Removal:
             if self._removes_jobs((caller.job_id, *caller.calls)):
                 tables.callers.drop(caller.job_id)
             yield
-        for box in [*tables.mailboxes.by_job.values()]:
-            if self._is_removed(queue_of(tables, box.job_id) or box.queue):
-                tables.mailboxes.drop(box)
+        for mailbox in [*tables.mailboxes.by_job.values()]:
+            if self._is_removed(queue_of(tables, mailbox.job_id) or mailbox.queue):
+                tables.mailboxes.drop(mailbox)
             yield
 
     def workflows(self) -> Iterator[None]:
@@ -111,8 +113,8 @@ class Removal:
         for row in [
             row for row in tables.workflows.by_id.values() if self._removes_tenant(row.owner)
         ]:
-            for place, step in enumerate(row.steps):
-                tables.workflows.waits_no_more(row, place)
+            for step_index, step in enumerate(row.steps):
+                tables.workflows.stop_awaiting(row, step_index)
                 for first in chain(step.runs, step.undo_runs):
                     tables.watched.drop_run(first)
             tables.drop_run(row.schedule_id, row.id)
@@ -168,7 +170,7 @@ class Removal:
         tables = self._tables
         for row in [*tables.workers.values()]:
             queues = row.spec.queues or ("",)
-            is_idle = not (row.running or tables.stopping.at_worker(row.id))
+            is_idle = not (row.running or tables.stopping.attempts_on_worker(row.id))
             if is_idle and all(map(self._is_removed, queues)):
                 tables.workers.drop(row)
                 tables.workers.rates.pop(row.id, None)
@@ -184,8 +186,8 @@ class Removal:
 
     def named_rows(self) -> Iterator[None]:
         tables = self._tables
-        of_work = (tables.locks, tables.events, tables.alerts, tables.channels)
-        for table in (*of_work, tables[Checkins], tables[Hooks], tables[Rules]):
+        work_tables = (tables.locks, tables.events, tables.alerts, tables.channels)
+        for table in (*work_tables, tables[Checkins], tables[Hooks], tables[Rules]):
             for name in [name for name in table.by_name if self._is_removed(name)]:
                 table.drop(name)
                 yield
@@ -245,7 +247,7 @@ class Removal:
         for tenant in sorted(filter(self._removes_setting, {*self._tenants, *tables.keys.tenants})):
             tables.tenants.drop(tenant)
             tables.payload_keys.forget(tenant)
-            tables[AskedTopics].drop(tenant)
+            tables[AwaitedTopics].drop(tenant)
             tables[Relays].drop_tenant(tenant)
             yield
 
@@ -263,7 +265,7 @@ class Removal:
 
 
 # The steps of a removal in their order, each with the snapshot sections from which it deletes.
-REMOVED: dict[Callable[[Removal], Iterator[None]], tuple[str, ...]] = {
+REMOVAL_STEPS: dict[Callable[[Removal], Iterator[None]], tuple[str, ...]] = {
     Removal.unique_keys: ("uniques",),
     Removal.links: ("dependents", "callbacks", "callers", "mailboxes"),
     Removal.workflows: ("workflows",),
@@ -288,7 +290,7 @@ REMOVED: dict[Callable[[Removal], Iterator[None]], tuple[str, ...]] = {
     Removal.undo_log: ("undo_log",),
 }
 # The sections that both cells keep, and why.
-KEPT = {
+KEPT_SECTIONS = {
     **dict.fromkeys(
         ("access", "keys", "sign_ons", "cell_identity", "cells", "placements", "splits"),
         "Every cell has the directory, and authenticates every key.",
@@ -313,6 +315,6 @@ def keep_only_tenants(state: State, tenants: Iterable[str]) -> Steps[None]:
 
 
 def _run(removal: Removal) -> Steps[None]:
-    for count, _ in enumerate(chain.from_iterable(step(removal) for step in REMOVED), 1):
-        if count % REMOVED_AT_ONCE == 0:
+    for count, _ in enumerate(chain.from_iterable(step(removal) for step in REMOVAL_STEPS), 1):
+        if count % REMOVALS_PER_YIELD == 0:
             yield

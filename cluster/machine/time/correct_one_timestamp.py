@@ -31,20 +31,20 @@ def mark_as_computed(at_ms: int) -> int:
 
 
 class Shift(NamedTuple):
-    """A correction of the clock from `from_ms` back to `to_ms`. According to `leaps`, the clock has
+    """A correction of the clock from `from_ms` back to `to_ms`. According to `jumps`, the clock has
     been wrong since `since_ms`. The timestamp 0 means none and is never changed."""
 
     from_ms: int
     to_ms: int
     since_ms: int = 0
-    leaps: tuple[Leap, ...] = ()
+    jumps: tuple[Leap, ...] = ()
 
     def correct_past(self, at_ms: int) -> int:
         """Correct the timestamp of a past event. It moves back only if it now lies in the
         future."""
         return self._shift_back(at_ms) if at_ms > self.to_ms else at_ms
 
-    def due(self, due_ms: int, decided_ms: int) -> int:
+    def correct_due(self, due_ms: int, decided_ms: int) -> int:
         """Correct a due time that was decided at `decided_ms`. It moves back if the clock was wrong
         then."""
         return self._shift_back(due_ms) if due_ms and decided_ms > self.to_ms else due_ms
@@ -55,19 +55,19 @@ class Shift(NamedTuple):
 
 def set_extra_back(extra: JobExtra, created_ms: int, waits_since_ms: int, shift: Shift) -> None:
     if not is_user_chosen(extra.expires_at_ms):
-        extra.expires_at_ms = shift.due(extra.expires_at_ms, waits_since_ms)
-    extra.deadline_ms = shift.due(extra.deadline_ms, created_ms)
-    extra.stop_by_ms = shift.due(extra.stop_by_ms, shift.from_ms)
+        extra.expires_at_ms = shift.correct_due(extra.expires_at_ms, waits_since_ms)
+    extra.deadline_ms = shift.correct_due(extra.deadline_ms, created_ms)
+    extra.stop_by_ms = shift.correct_due(extra.stop_by_ms, shift.from_ms)
     if extra.attempts is not None:
-        extra.attempts = _attempts(extra.attempts, shift)
+        extra.attempts = _corrected_attempts(extra.attempts, shift)
 
 
-def _attempts(attempts: Iterable[Attempt], shift: Shift) -> list[Attempt]:
+def _corrected_attempts(attempts: Iterable[Attempt], shift: Shift) -> list[Attempt]:
     return [
         replace(
-            each,
-            started_ms=shift.correct_past(each.started_ms),
-            ended_ms=shift.correct_past(each.ended_ms),
+            attempt,
+            started_ms=shift.correct_past(attempt.started_ms),
+            ended_ms=shift.correct_past(attempt.ended_ms),
         )
-        for each in attempts
+        for attempt in attempts
     ]

@@ -10,43 +10,43 @@ from collections.abc import Iterator, Sequence
 from itertools import starmap
 from operator import sub
 
-LEAP_MS = 60_000  # an occurrence that is less late than this counts as on time
-LEAPS_MAX = 100  # the shortest are dropped first, and then count as normal time
+JUMP_MIN_MS = 60_000  # an occurrence that is less late than this counts as on time
+JUMPS_MAX = 100  # the shortest are dropped first, and then count as normal time
 
 Leap = tuple[int, int]  # the last timestamp before the jump and the first after it
 
 
-def with_leap(leaps: Sequence[Leap], before_ms: int, after_ms: int) -> tuple[Leap, ...]:
+def with_jump(jumps: Sequence[Leap], before_ms: int, after_ms: int) -> tuple[Leap, ...]:
     """Return the jumps with a new one appended, dropping the shortest if there are too many."""
-    found = [*leaps, (before_ms, after_ms)]
-    if len(found) > LEAPS_MAX:
-        lengths_ms = [*starmap(sub, found)]  # negative
-        del found[lengths_ms.index(max(lengths_ms))]
-    return tuple(found)
+    extended = [*jumps, (before_ms, after_ms)]
+    if len(extended) > JUMPS_MAX:
+        lengths_ms = [*starmap(sub, extended)]  # negative
+        del extended[lengths_ms.index(max(lengths_ms))]
+    return tuple(extended)
 
 
-def jump_spanning(leaps: Sequence[Leap], now_ms: int) -> Leap | None:
+def jump_spanning(jumps: Sequence[Leap], now_ms: int) -> Leap | None:
     """Return the recorded jump that spans this timestamp, or None."""
-    over = (leap for leap in leaps if 0 < leap[0] <= now_ms < leap[1])
-    return next(over, None)
+    spanning = (jump for jump in jumps if 0 < jump[0] <= now_ms < jump[1])
+    return next(spanning, None)
 
 
-def until(leaps: Sequence[Leap], now_ms: int) -> tuple[tuple[Leap, ...], int]:
+def jumps_until(jumps: Sequence[Leap], now_ms: int) -> tuple[tuple[Leap, ...], int]:
     """Prepare setting time back to `now_ms`. Return the forward jumps that end by then, and the
     time at which the clock went wrong: the start of the jump over `now_ms`, or else `now_ms`."""
-    kept = tuple(leap for leap in leaps if leap[1] <= now_ms)
-    over = jump_spanning(leaps, now_ms)
-    return kept, over[0] if over is not None else now_ms
+    kept = tuple(jump for jump in jumps if jump[1] <= now_ms)
+    spanning = jump_spanning(jumps, now_ms)
+    return kept, spanning[0] if spanning is not None else now_ms
 
 
-def intervals_without_jumps(leaps: Sequence[Leap], after_ms: int, until_ms: int) -> Iterator[Leap]:
+def intervals_without_jumps(jumps: Sequence[Leap], after_ms: int, until_ms: int) -> Iterator[Leap]:
     """Yield the first and last timestamp of each part of (after, until] that no jump skipped."""
     first_ms = after_ms + 1
-    for before_ms, next_ms in leaps:
+    for before_ms, next_ms in jumps:
         # An occurrence shortly before the end of a jump was still launched as on time.
-        if next_ms - LEAP_MS > first_ms:
+        if next_ms - JUMP_MIN_MS > first_ms:
             if first_ms <= min(before_ms, until_ms):
                 yield first_ms, min(before_ms, until_ms)
-            first_ms = next_ms - LEAP_MS
+            first_ms = next_ms - JUMP_MIN_MS
     if first_ms <= until_ms:
         yield first_ms, until_ms

@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 BLOCK_DUE, DUE, EXPIRE, DEADLINE, OVERDUE, SCHEDULE, KEYS, BACKFILL, STOP = range(9)
 # Workers enforce timeouts themselves, so only an unresponsive worker exceeds this grace period.
 OVERDUE_GRACE_MS = 5_000
-TAKEN_AT_ONCE = 5_000
+TIMERS_PER_YIELD = 5_000
 SPAN_BITS = 10  # a span is 1,024 ms
 
 TimersByTime = dict[tuple[int, int], list[Sequence[Any]]]  # members, by due time and kind
-Due = dict[int, TimersByTime]  # grouped by span, so that each sort is small
+DueTimers = dict[int, TimersByTime]  # grouped by span, so that each sort is small
 NO_TIMERS_BY_TIME: TimersByTime = {}
-SHARED_BY_MAX = 1_000  # jobs per shared timer; ids stay in it until no job waits
+JOBS_PER_TIMER_MAX = 1_000  # jobs per shared timer; ids stay in it until no job waits
 
 
 class TimerGroup(Struct, gc=False):
@@ -48,7 +48,7 @@ class Timers:
     def __init__(self, now_ms: int = 0) -> None:
         self.wheel = TimerWheel(now_ms)
         self._key_buckets: dict[int, list[str]] = {}
-        self._last_due: Timer | None = None
+        self._last_due_timer: Timer | None = None
 
     def add(self, due_ms: int, kind: int, members: Sequence[int] | Sequence[str]) -> Timer:
         return self.wheel.insert(due_ms, TimerGroup(kind, members, len(members)))
@@ -60,15 +60,15 @@ class Timers:
     def add_due(self, due_ms: int, job_id: int) -> Timer:
         """Add a due timer for one job. Consecutive jobs with the same due time share it, because a
         timer takes as much memory as a job."""
-        timer = self._last_due
+        timer = self._last_due_timer
         if timer is not None and timer.due_ms == due_ms > self.wheel.now_ms:
             group = timer.payload
             assert isinstance(group, TimerGroup)
-            if group.live > 0 and len(group.members) < SHARED_BY_MAX:
+            if group.live > 0 and len(group.members) < JOBS_PER_TIMER_MAX:
                 self.join(timer, [job_id])
                 return timer
-        self._last_due = self.add(due_ms, DUE, range(job_id, job_id + 1))
-        return self._last_due
+        self._last_due_timer = self.add(due_ms, DUE, range(job_id, job_id + 1))
+        return self._last_due_timer
 
     def join(self, timer: Timer, job_ids: Sequence[int]) -> None:
         """Add jobs to an existing timer. Until then its members may be a range, which is smaller
@@ -134,10 +134,10 @@ class Timers:
         checks."""
         return {key for bucket in self._key_buckets.values() for key in bucket}
 
-    def schedules_next(self, now_ms: int, most: int) -> list[str]:
+    def next_due_schedules(self, now_ms: int, limit: int) -> list[str]:
         """Return the schedules among the next timers that are due by `now_ms`. Returns none if
-        there are more than `most` such timers."""
-        timers = self.wheel.next_timers(most)
+        there are more than `limit` such timers."""
+        timers = self.wheel.next_timers(limit)
         groups = [timer.payload for timer in timers if timer.due_ms <= now_ms]
         return [
             str(member)
@@ -146,25 +146,25 @@ class Timers:
             for member in group.members
         ]
 
-    def take_due(self, now_ms: int) -> Steps[Due]:
+    def take_due(self, now_ms: int) -> Steps[DueTimers]:
         """Remove and return all due timers, for `in_order`. It yields, because there may be a
         million."""
-        due: Due = {}
-        number, span = -1, NO_TIMERS_BY_TIME
+        due: DueTimers = {}
+        span_index, span = -1, NO_TIMERS_BY_TIME
         timers = yield from self.wheel.advance_in_steps(now_ms)
         for count, timer in enumerate(timers, 1):
             due_ms, group = timer.due_ms, timer.payload
             assert isinstance(group, TimerGroup)
-            if due_ms >> SPAN_BITS != number:
-                number = due_ms >> SPAN_BITS
-                span = due.setdefault(number, {})
+            if due_ms >> SPAN_BITS != span_index:
+                span_index = due_ms >> SPAN_BITS
+                span = due.setdefault(span_index, {})
             span.setdefault((due_ms, group.kind), []).append(group.members)
-            if count % TAKEN_AT_ONCE == 0:
+            if count % TIMERS_PER_YIELD == 0:
                 yield
         return due
 
 
-def in_order(due: Due) -> Iterator[tuple[int, int, list[Any]]]:
+def in_order(due: DueTimers) -> Iterator[tuple[int, int, list[Any]]]:
     """Yield `(due_ms, kind, members)` in an order that does not depend on how the groups were
     formed, so that a replica loaded from a snapshot fires timers in the same order."""
     for _, span in sorted(due.items()):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, asks_of
+from cluster.machine.jobs.keys.limit_key_table import KeyRow, SubjectCosts, subject_costs
 from cluster.machine.time.replicated_timers import SCHEDULE, TimerGroup
 from cluster.machine.workers.job_requirements import Wants
 
@@ -24,7 +24,7 @@ class Kind(NamedTuple):
 
     queue: str
     name: str
-    asks: Asks = ()
+    asks: SubjectCosts = ()
     wants: Wants | None = None
 
     @classmethod
@@ -38,7 +38,7 @@ DueCounts = Counter[tuple[Kind, int]]  # job counts by kind and start of the tim
 def count_due_until(state: State, until_ms: int) -> Steps[DueCounts]:
     """Count the jobs that will be due by `until_ms`. The count is approximate: the state may change
     at a yield, and jobs that share a timer are assumed to be like the first of them."""
-    found = DueCounts()
+    counts = DueCounts()
     for timers in state.timers.wheel.candidates_until(until_ms):
         for count, timer in enumerate(timers, 1):
             if not count % TIMERS_PER_YIELD:
@@ -46,29 +46,29 @@ def count_due_until(state: State, until_ms: int) -> Steps[DueCounts]:
             group = timer.payload
             if timer.due_ms <= until_ms and isinstance(group, TimerGroup):
                 due_ms = timer.due_ms - timer.due_ms % SPAN_MS
-                for kind, jobs in _jobs(state, group, until_ms):
-                    found[kind, due_ms] += jobs
-    return found
+                for kind, job_count in _due_jobs(state, group, until_ms):
+                    counts[kind, due_ms] += job_count
+    return counts
 
 
-def _jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind, int]]:
+def _due_jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind, int]]:
     tables = state.tables
     if group.kind == SCHEDULE:
         for schedule_id in group.members:
-            yield from _runs(state, str(schedule_id), until_ms)
+            yield from _estimated_runs(state, str(schedule_id), until_ms)
     else:
-        for entry, jobs in tables.jobs.sample_due(group, SCANNED_MAX):
-            yield Kind.of(entry.spec_row.lane, tables.job_keys.jobs.get(entry.id)), jobs
+        for entry, job_count in tables.jobs.sample_due(group, SCANNED_MAX):
+            yield Kind.of(entry.spec_row.lane, tables.job_keys.jobs.get(entry.id)), job_count
 
 
-def _runs(state: State, schedule_id: str, until_ms: int) -> Iterator[tuple[Kind, int]]:
+def _estimated_runs(state: State, schedule_id: str, until_ms: int) -> Iterator[tuple[Kind, int]]:
     """Estimate a schedule's runs until `until_ms` from the interval between its last and next
     run. Of a workflow, only the first steps count."""
     row = state.tables.schedules.get(schedule_id)
     if row is None:
         return
     every_ms = row.next_fire_ms - row.last_fire_ms if row.last_fire_ms else 0
-    more = (until_ms - row.next_fire_ms) // every_ms if every_ms > 0 else 0
+    further_runs = (until_ms - row.next_fire_ms) // every_ms if every_ms > 0 else 0
     jobs = [(row.spec, state.tables.schedule_links.find(schedule_id).needs)]
     if (workflow := state.tables.schedule_workflows.find(schedule_id)) is not None:
         jobs = [
@@ -76,5 +76,5 @@ def _runs(state: State, schedule_id: str, until_ms: int) -> Iterator[tuple[Kind,
         ]
     for spec, needs in jobs:
         keys = needs.keys if needs is not None else None
-        asks, wants = (asks_of(keys.keys), keys.wants) if keys is not None else ((), None)
-        yield Kind(spec.queue, spec.name, asks, wants), 1 + max(more, 0)
+        asks, wants = (subject_costs(keys.keys), keys.wants) if keys is not None else ((), None)
+        yield Kind(spec.queue, spec.name, asks, wants), 1 + max(further_runs, 0)

@@ -31,13 +31,13 @@ from cluster.machine.schedules.launching import EXHAUSTED
 from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shift_outcomes
 from cluster.machine.schedules.run_outcome_tracking import nominal_of
 from cluster.machine.state import State
-from cluster.machine.tables import Job, JobEntry, ScheduleRow, nominals
+from cluster.machine.tables import Job, JobEntry, ScheduleRow, nominal_times
 from cluster.machine.time.correct_one_timestamp import Shift, is_user_chosen, set_extra_back
 from cluster.machine.time.forward_jump_records import (
-    LEAP_MS,
+    JUMP_MIN_MS,
     intervals_without_jumps,
-    until,
-    with_leap,
+    jumps_until,
+    with_jump,
 )
 from cluster.machine.time.replicated_timers import (
     BACKFILL,
@@ -61,14 +61,16 @@ TIMER_FIELDS = {EXPIRE: "expire_timer", DEADLINE: "deadline_timer", STOP: "stop_
 
 def set_back(state: State, to_ms: int) -> None:
     """Set replicated time back to `to_ms`, which must be earlier than the current time."""
-    leaps, since_ms = until(state.leaps, to_ms)
-    shift = Shift(state.now_ms, to_ms, since_ms, state.leaps)
-    state.leaps = with_leap(leaps, since_ms, to_ms) if to_ms - since_ms >= LEAP_MS else leaps
+    jumps, since_ms = jumps_until(state.forward_jumps, to_ms)
+    shift = Shift(state.now_ms, to_ms, since_ms, state.forward_jumps)
+    state.forward_jumps = (
+        with_jump(jumps, since_ms, to_ms) if to_ms - since_ms >= JUMP_MIN_MS else jumps
+    )
     state.now_ms = to_ms
     state.setbacks += 1
     timers = TimerWheelBuilder(state)
     if state.level >= LEVEL_10:
-        _set_links_back(state, shift)
+        _set_dependents_back(state, shift)
     for entry in state.tables.jobs.entries():
         _set_job_back(state, entry, shift)
     for job in state.tables.jobs.all_rows():
@@ -76,8 +78,8 @@ def set_back(state: State, to_ms: int) -> None:
         timers.wait(job)
     for schedule in state.tables.schedules.values():
         set_schedule_back(state, schedule, shift)
-        timers.wait_schedule(schedule)
-    _set_others_back(state, shift)
+        timers.add_schedule(schedule)
+    _set_tables_back(state, shift)
     timers.arm()
 
 
@@ -94,8 +96,8 @@ def due_time_correction(entry: JobEntry, shift: Shift) -> DueTimeCorrection:
     decided_at_wrong_time = _decided_ms(entry, shift) > shift.to_ms
     if entry.state == lifecycle.READY:
         return DueTimeCorrection(not decided_at_wrong_time, False)
-    keeps = entry.state == lifecycle.SCHEDULED and is_user_chosen(entry.run_at_ms)
-    return DueTimeCorrection(False, decided_at_wrong_time and not keeps)
+    keeps_due_time = entry.state == lifecycle.SCHEDULED and is_user_chosen(entry.run_at_ms)
+    return DueTimeCorrection(False, decided_at_wrong_time and not keeps_due_time)
 
 
 def _decided_ms(entry: JobEntry, shift: Shift) -> int:
@@ -116,11 +118,11 @@ def _is_suspended(entry: JobEntry) -> bool:
 
 
 def _set_job_back(state: State, entry: JobEntry, shift: Shift) -> None:
-    verdict, decided_ms = due_time_correction(entry, shift), _decided_ms(entry, shift)
-    if verdict.waits_again:
+    correction, decided_ms = due_time_correction(entry, shift), _decided_ms(entry, shift)
+    if correction.waits_again:
         _postpone(state, entry)
-    elif verdict.moves:
-        entry.run_at_ms = shift.due(entry.run_at_ms, decided_ms)
+    elif correction.moves:
+        entry.run_at_ms = shift.correct_due(entry.run_at_ms, decided_ms)
     elif entry.state in (lifecycle.READY, lifecycle.RUNNING):
         entry.run_at_ms = shift.correct_past(entry.run_at_ms)
     if entry.extra is not None:
@@ -132,31 +134,31 @@ def _set_job_back(state: State, entry: JobEntry, shift: Shift) -> None:
     entry.created_ms = shift.correct_past(entry.created_ms)
 
 
-def _set_links_back(state: State, shift: Shift) -> None:
+def _set_dependents_back(state: State, shift: Shift) -> None:
     """Correct the due times of jobs that wait for dependencies."""
     table, live = state.tables.dependents, state.tables.jobs
     for row in [row for row in table.rows() if row.run_at_ms > shift.to_ms]:
         ids = range(row.first, row.first + row.count)
         job = next((live[job_id] for job_id in ids if job_id in live), None)
         if job is not None and not is_user_chosen(row.run_at_ms):
-            table.put(replace(row, run_at_ms=shift.due(row.run_at_ms, job.created_ms)))
+            table.put(replace(row, run_at_ms=shift.correct_due(row.run_at_ms, job.created_ms)))
 
 
 def _postpone(state: State, entry: JobEntry) -> None:
-    after = (POSTPONE_RETRY if entry.failures else POSTPONE)[entry.state]
+    state_after = (POSTPONE_RETRY if entry.failures else POSTPONE)[entry.state]
     state.tables.count_by_spec(entry.spec_row, entry.state, -entry.live)
-    entry.state = after
-    state.tables.count_by_spec(entry.spec_row, after, entry.live)
+    entry.state = state_after
+    state.tables.count_by_spec(entry.spec_row, state_after, entry.live)
 
 
-def _set_others_back(state: State, shift: Shift) -> None:
+def _set_tables_back(state: State, shift: Shift) -> None:
     tables = state.tables
     for table in tables.standalone.values():
         table.set_back(shift)
     for request in tables.requests.values():
-        request.expires_ms = shift.due(request.expires_ms, shift.from_ms)
+        request.expires_ms = shift.correct_due(request.expires_ms, shift.from_ms)
     for unique in tables.uniques.values():
-        unique.expires_ms = shift.due(unique.expires_ms, shift.from_ms)
+        unique.expires_ms = shift.correct_due(unique.expires_ms, shift.from_ms)
 
 
 class TimerWheelBuilder:
@@ -172,7 +174,7 @@ class TimerWheelBuilder:
         self._by_time: dict[tuple[int, int], list[Job]] = {}
 
     def wait(self, entry: Job) -> None:
-        self._wait_extra(entry)
+        self._add_extra_timers(entry)
         entry.timer = None
         if entry.state in WAITING:
             self._add(DUE, entry.run_at_ms, entry)
@@ -187,7 +189,7 @@ class TimerWheelBuilder:
     def _is_past_deadline(self, job: Job) -> bool:
         return job.extra is not None and 0 < job.extra.deadline_ms <= self._state.now_ms
 
-    def _wait_extra(self, job: Job) -> None:
+    def _add_extra_timers(self, job: Job) -> None:
         """Collect a job's expiry, deadline and stop timers. A deadline that passed only through the
         jump applies again."""
         extra = job.extra
@@ -201,7 +203,7 @@ class TimerWheelBuilder:
             self._add(STOP, extra.stop_by_ms, job)
         extra.expire_timer = extra.deadline_timer = extra.stop_timer = None
 
-    def wait_schedule(self, row: ScheduleRow) -> None:
+    def add_schedule(self, row: ScheduleRow) -> None:
         state = self._state
         row.timer = None
         if row.next_fire_ms > state.now_ms:
@@ -249,7 +251,7 @@ def set_time_back(state: State, command: SetTimeBack, effects: Effects) -> Resul
 # The leader recomputes the next occurrences (`State.needs_replan`), because the state machine does
 # not evaluate plans.
 
-KEPT_MS = 31 * 86_400_000
+EARLY_RUN_RETENTION_MS = 31 * 86_400_000
 SPANS_MAX = 1_000  # the earliest are kept; only waiting backfills produce this many
 
 
@@ -258,14 +260,14 @@ def set_schedule_back(state: State, row: ScheduleRow, shift: Shift) -> None:
     if row.accounted_ms > shift.to_ms:
         # A schedule that was created while the clock was wrong had no earlier occurrences.
         resumed_ms = shift.since_ms if row.created_ms <= shift.since_ms else shift.to_ms
-        row.ran_ahead = _ran_ahead(state, row, shift, resumed_ms)
+        row.ran_ahead = _merge_early_runs(state, row, shift, resumed_ms)
         row.accounted_ms = resumed_ms
         row.last_nominal_ms = min(row.last_nominal_ms, resumed_ms)
         if not row.paused and (row.next_fire_ms or row.ended == EXHAUSTED):
             state.needs_replan[row.id] = None
         _forget_waiting(row, resumed_ms)
     if row.changed_ms > shift.to_ms:
-        row.plan = _anchored(row.plan, shift)
+        row.plan = _with_corrected_anchors(row.plan, shift)
     row.created_ms, row.changed_ms = (
         shift.correct_past(row.created_ms),
         shift.correct_past(row.changed_ms),
@@ -277,19 +279,19 @@ def set_schedule_back(state: State, row: ScheduleRow, shift: Shift) -> None:
     for backfill in row.waiting.backfills.values() if row.waiting is not None else ():
         backfill.created_ms = shift.correct_past(backfill.created_ms)
         backfill.finished_ms = shift.correct_past(backfill.finished_ms)
-        backfill.next_ms = shift.due(backfill.next_ms, shift.from_ms)
+        backfill.next_ms = shift.correct_due(backfill.next_ms, shift.from_ms)
 
 
-def _anchored(plan: Plan, shift: Shift) -> Plan:
+def _with_corrected_anchors(plan: Plan, shift: Shift) -> Plan:
     """Return a schedule's plan with the implicit start times (anchors) of its intervals moved back
     with the clock. Such an interval starts when it was defined and has no earlier occurrences."""
 
     def moved(triggers: tuple[Trigger, ...]) -> tuple[Trigger, ...]:
         return tuple(
-            each
-            if is_user_chosen(each.anchor_ms)
-            else replace(each, anchor_ms=shift.correct_past(each.anchor_ms))
-            for each in triggers
+            trigger
+            if is_user_chosen(trigger.anchor_ms)
+            else replace(trigger, anchor_ms=shift.correct_past(trigger.anchor_ms))
+            for trigger in triggers
         )
 
     return replace(plan, triggers=moved(plan.triggers), unless=moved(plan.unless))
@@ -301,34 +303,36 @@ def _forget_waiting(row: ScheduleRow, after_ms: int) -> None:
     waiting = row.waiting
     if waiting is None:
         return
-    for line in (waiting.late, waiting.buffer):
-        line[:] = nominals(each for each in line if each <= after_ms)
+    for occurrences in (waiting.late, waiting.buffer):
+        occurrences[:] = nominal_times(each for each in occurrences if each <= after_ms)
     if not (waiting.late or waiting.buffer or waiting.manual or waiting.backfills):
         row.waiting = None
 
 
-def _ran_ahead(state: State, row: ScheduleRow, shift: Shift, after_ms: int) -> array[int] | None:
+def _merge_early_runs(
+    state: State, row: ScheduleRow, shift: Shift, after_ms: int
+) -> array[int] | None:
     """Return the ranges of nominal times after `after_ms` that have run or are about to run."""
     spans = sorted(
         (max(first_ms, after_ms + 1), last_ms)
         for first_ms, last_ms in _accounted_intervals(state, row, shift, after_ms)
         if last_ms > after_ms and last_ms >= first_ms
     )
-    found: list[int] = []
+    bounds: list[int] = []
     for first_ms, last_ms in spans:
-        if found and first_ms <= found[-1] + 1:
-            found[-1] = max(found[-1], last_ms)
+        if bounds and first_ms <= bounds[-1] + 1:
+            bounds[-1] = max(bounds[-1], last_ms)
         else:
-            found += (first_ms, last_ms)
-    return nominals(found[: 2 * SPANS_MAX]) if found else None
+            bounds += (first_ms, last_ms)
+    return nominal_times(bounds[: 2 * SPANS_MAX]) if bounds else None
 
 
 def _accounted_intervals(
     state: State, row: ScheduleRow, shift: Shift, after_ms: int
 ) -> Iterator[tuple[int, int]]:
-    yield from _spans(row)
-    known = list(outcomes(row))
-    for _, _, nominal_ms, _ in known:
+    yield from _early_run_spans(row)
+    recent_outcomes = list(outcomes(row))
+    for _, _, nominal_ms, _ in recent_outcomes:
         yield nominal_ms, nominal_ms
     for run_id in state.tables.runs.get(row.id, ()):
         nominal_ms = nominal_of(state, run_id)
@@ -337,11 +341,11 @@ def _accounted_intervals(
     for backfill in waiting.backfills.values() if waiting is not None else ():
         for nominal_ms in chain(backfill.waiting, backfill.buffer):
             yield nominal_ms, nominal_ms
-    if len(known) == OUTCOMES_MAX and known[0][3] > shift.to_ms:
+    if len(recent_outcomes) == OUTCOMES_MAX and recent_outcomes[0][3] > shift.to_ms:
         # More runs ended than are remembered. Assume that all on-time and catch-up runs happened.
         late, buffer = (waiting.late, waiting.buffer) if waiting is not None else ((), ())
         yield from intervals_without_jumps(
-            shift.leaps, after_ms, buffer[0] - 1 if buffer else row.accounted_ms
+            shift.jumps, after_ms, buffer[0] - 1 if buffer else row.accounted_ms
         )
         late_ms = late[0] - 1 if late else row.accounted_ms
         for event in row.events or ():
@@ -350,27 +354,27 @@ def _accounted_intervals(
                 yield event.nominal_ms, min(event.last_ms, late_ms)
 
 
-def split_off_early_runs(row: ScheduleRow, line: list[int]) -> tuple[list[int], list[int]]:
+def split_off_early_runs(row: ScheduleRow, occurrences: list[int]) -> tuple[list[int], list[int]]:
     """Split the occurrences into those that must still run and those that already ran early."""
-    left: list[int] = []
-    ran: list[int] = []
-    for nominal_ms in line:
-        (ran if _has_run(row, nominal_ms) else left).append(nominal_ms)
-    return left, ran
+    to_run: list[int] = []
+    ran_early: list[int] = []
+    for nominal_ms in occurrences:
+        (ran_early if _has_run(row, nominal_ms) else to_run).append(nominal_ms)
+    return to_run, ran_early
 
 
-def _spans(row: ScheduleRow) -> Iterator[tuple[int, int]]:
+def _early_run_spans(row: ScheduleRow) -> Iterator[tuple[int, int]]:
     spans = iter(row.ran_ahead or ())
     return zip(spans, spans, strict=True)
 
 
 def _has_run(row: ScheduleRow, nominal_ms: int) -> bool:
-    return any(first_ms <= nominal_ms <= last_ms for first_ms, last_ms in _spans(row))
+    return any(first_ms <= nominal_ms <= last_ms for first_ms, last_ms in _early_run_spans(row))
 
 
 def forget_old_early_runs(row: ScheduleRow) -> None:
     """Forget early runs 31 days after their nominal time. Until then time may be set back again."""
     spans = row.ran_ahead
-    while spans and spans[1] <= row.accounted_ms - KEPT_MS:
+    while spans and spans[1] <= row.accounted_ms - EARLY_RUN_RETENTION_MS:
         del spans[:2]
     row.ran_ahead = spans or None

@@ -7,19 +7,19 @@ from typing import Any
 
 from cluster.machine import locks
 from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.checkins import PREFIX as CHECKIN
-from cluster.machine.checkins import expected
+from cluster.machine.checkins import TIMER_PREFIX as CHECKIN
+from cluster.machine.checkins import on_due_timer
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.table import PREFIX as PAST_EVENT
 from cluster.machine.durable.unconsumed_event_backlogs import PREFIX as BACKLOG
 from cluster.machine.durable.wakeups import forget_event
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.create_cancel_expire import end_waiting
+from cluster.machine.jobs.create_cancel_expire import fail_pending_job
 from cluster.machine.jobs.ending.failed_attempts import (
     DEADLINE_TEXT,
     clean_up_after_deadline,
-    due_now,
+    make_due_now,
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import forget_keys
 from cluster.machine.jobs.storage.operations import DUE_HANDLERS
@@ -27,7 +27,7 @@ from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import table as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
 from cluster.machine.published_event_table import PREFIX as EVENT
-from cluster.machine.schedules.overlap import stop_overdue, ticks_due
+from cluster.machine.schedules.overlap import backfills_due, stop_overdue
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import (
     BACKFILL,
@@ -43,7 +43,7 @@ from cluster.machine.workflows.event_delivery import expire_wait
 from cluster.machine.workflows.table import AWAITED
 
 EXPIRED = lifecycle.transitions("expire")
-EXPIRED_AT_ONCE = 100  # keys between yields; each may start a workflow step
+KEYS_PER_YIELD = 100  # keys between yields; each may start a workflow step
 
 
 def fire(
@@ -51,14 +51,14 @@ def fire(
 ) -> Steps[None] | None:
     """Fire the timers of one kind and due time. Returns a generator if the handler works in steps.
     Members that no longer wait for the timer are skipped."""
-    return _TIMERS[kind](state, due_ms, members, effects)
+    return _TIMER_HANDLERS[kind](state, due_ms, members, effects)
 
 
 def _keys_due(state: State, due_ms: int, members: list[Any], effects: Effects) -> Steps[None]:
-    for count, prefixed in enumerate(forget_keys(state, due_ms), 1):
-        if count % EXPIRED_AT_ONCE == 0:
+    for count, prefixed_key in enumerate(forget_keys(state, due_ms), 1):
+        if count % KEYS_PER_YIELD == 0:
             yield
-        steps = EXPIRES[prefixed[:2]](state, prefixed[2:], due_ms, effects)
+        steps = EXPIRY_HANDLERS[prefixed_key[:2]](state, prefixed_key[2:], due_ms, effects)
         if steps is not None:
             yield from steps
 
@@ -74,13 +74,13 @@ def _undo_expired(state: State, undo_id: str, due_ms: int, effects: Effects) -> 
 
 
 # The expiry handler of each table, by the prefix of the table's timer keys.
-EXPIRES: dict[str, Callable[[State, str, int, Effects], Steps[None] | None]] = {
+EXPIRY_HANDLERS: dict[str, Callable[[State, str, int, Effects], Steps[None] | None]] = {
     LOCK: locks.expire,
     EVENT: _event_expired,
     AWAITED: expire_wait,
-    CHECKIN: expected,
+    CHECKIN: on_due_timer,
     PAST_EVENT: forget_event,
-    BACKLOG: retention.check,
+    BACKLOG: retention.expire_events,
     MAILBOX: mailboxes.expire,
     UNDO: _undo_expired,
 }
@@ -110,16 +110,16 @@ def _jobs_overdue(state: State, due_ms: int, members: list[int], effects: Effect
 
 
 def _jobs_expired(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    for job in state.own_all(members):
+    for job in state.mutable_jobs(members):
         if job is None or job.extra is None or job.extra.expires_at_ms != due_ms:
             continue
         was_waiting, job.extra.expire_timer = job.extra.expire_timer is not None, None
         if job.state in EXPIRED and was_waiting:
-            end_waiting(state, job, "expired", "nobody started it before expires_at", effects)
+            fail_pending_job(state, job, "expired", "nobody started it before expires_at", effects)
 
 
 def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    for job in state.own_all(members):
+    for job in state.mutable_jobs(members):
         if job is None or job.extra is None or job.extra.deadline_ms != due_ms:
             continue
         if job.extra.deadline_timer is None:
@@ -127,22 +127,22 @@ def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effec
         job.extra.deadline_timer = None
         if job.state in EXPIRED:
             if not clean_up_after_deadline(state, job):
-                end_waiting(state, job, "deadline", DEADLINE_TEXT, effects)
+                fail_pending_job(state, job, "deadline", DEADLINE_TEXT, effects)
             elif job.state == lifecycle.RETRYING:
-                due_now(state, job, effects)
+                make_due_now(state, job, effects)
         elif job.state == lifecycle.RUNNING:
             # A running job without a timer counts as overdue, so a new leader finds it too.
             state.timers.release(job)
             effects.jobs_overdue.append((job.id, job.attempt))
 
 
-_TIMERS: dict[int, Callable[[State, int, list[Any], Effects], Steps[None] | None]] = {
+_TIMER_HANDLERS: dict[int, Callable[[State, int, list[Any], Effects], Steps[None] | None]] = {
     **DUE_HANDLERS,
     OVERDUE: _jobs_overdue,
     EXPIRE: _jobs_expired,
     DEADLINE: _jobs_deadline,
     SCHEDULE: _schedules_due,
     KEYS: _keys_due,
-    BACKFILL: ticks_due,
+    BACKFILL: backfills_due,
     STOP: stop_overdue,
 }

@@ -40,7 +40,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
     * `letters`: the jobs. For jobs that were live, `finished_ms` is when the image was taken.
     * `steps`: the workflow id and step index of each job that was a step.
     * `callers`: the functions whose completed calls are compensated on cancellation.
-    * `marks`: the checksums of replayed jobs; see `mark`.
+    * `marks`: the checksums of replayed jobs; see `job_checksum`.
     * `spent`: the budget spending of dead letters, from level 11 on.
     * `called`: the jobs that a function's call created, from level 11 on.
     """
@@ -81,23 +81,23 @@ class BeforeImage(Struct, array_like=True, gc=False):
     def without_queues(self, prefix: str | tuple[str, ...]) -> BeforeImage:
         """Return a copy that holds nothing of the jobs in queues with this prefix."""
         letters = [e for e in self.jobs() if not e.job.spec_row.spec.queue.startswith(prefix)]
-        kept = {letter.job.id for letter in letters}
+        kept_ids = {letter.job.id for letter in letters}
 
         def covers_any(row: Dependents | Callbacks) -> bool:
-            return not kept.isdisjoint(range(row.first, row.first + row.count))
+            return not kept_ids.isdisjoint(range(row.first, row.first + row.count))
 
         return BeforeImage(
             columns_of(letters),
-            needs={i: each for i, each in self.needs.items() if i in kept},
+            needs={i: each for i, each in self.needs.items() if i in kept_ids},
             waits=[row for row in self.waits if covers_any(row)],
             callbacks=[row for row in self.callbacks if covers_any(row)],
-            steps={i: each for i, each in self.steps.items() if i in kept},
-            checkpoints=[each for each in self.checkpoints if each.job_id in kept],
-            functions=[each for each in self.functions if each.job_id in kept],
-            callers=[each for each in self.callers if each.job_id in kept],
-            marks={i: each for i, each in self.marks.items() if i in kept},
-            spent={i: each for i, each in self.spent.items() if i in kept},
-            called=[i for i in self.called if i in kept],
+            steps={i: each for i, each in self.steps.items() if i in kept_ids},
+            checkpoints=[each for each in self.checkpoints if each.job_id in kept_ids],
+            functions=[each for each in self.functions if each.job_id in kept_ids],
+            callers=[each for each in self.callers if each.job_id in kept_ids],
+            marks={i: each for i, each in self.marks.items() if i in kept_ids},
+            spent={i: each for i, each in self.spent.items() if i in kept_ids},
+            called=[i for i in self.called if i in kept_ids],
         )
 
 
@@ -140,7 +140,7 @@ def letters_of(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[DeadJo
     return [DeadJob(job, now_ms, error_type, "") for job in jobs]
 
 
-def mark(job: Job) -> int:
+def job_checksum(job: Job) -> int:
     """Return a checksum of a job's spec and payload, to detect later changes."""
     return crc32(_encode(job.spec_row.spec), crc32(job.payload))
 
@@ -151,40 +151,44 @@ def before_image_of(
     """Take the before-image of these jobs. `waits` supplies dependency rows that have already left
     the state."""
     tables = state.tables
-    found = BeforeImage(columns_of(letters), {}, [*waits], [], {}, [], [], [], {})
-    own = {letter.job.id for letter in letters}
-    if have_side_data(tables, own):
-        _add_needs(state, letters, found)
-    if state.level >= LEVEL_11 and has_any(tables.spending, own):
+    image = BeforeImage(columns_of(letters), {}, [*waits], [], {}, [], [], [], {})
+    job_ids = {letter.job.id for letter in letters}
+    if have_side_data(tables, job_ids):
+        _add_needs(state, letters, image)
+    if state.level >= LEVEL_11 and has_any(tables.spending, job_ids):
         # A cancelled job's spending moves to the history, and would count twice if restored.
-        paid = [job_id for job_id in sorted(own) if job_id in tables.spending]
-        found.spent = {job_id: tables.spending[job_id] for job_id in paid if job_id in tables.dead}
-    is_saved = has_any(tables.checkpoints.states, own) or has_any(tables.functions.by_job, own)
-    for letter in letters if is_saved else ():
+        ids_with_spending = [job_id for job_id in sorted(job_ids) if job_id in tables.spending]
+        image.spent = {
+            job_id: tables.spending[job_id] for job_id in ids_with_spending if job_id in tables.dead
+        }
+    has_progress = has_any(tables.checkpoints.states, job_ids) or has_any(
+        tables.functions.by_job, job_ids
+    )
+    for letter in letters if has_progress else ():
         job_id = letter.job.id
         if job_id in tables.checkpoints.states:
-            found.checkpoints.append(tables.checkpoints.row_of(job_id))
+            image.checkpoints.append(tables.checkpoints.row_of(job_id))
         if (function := tables.functions.find(job_id)) is not None:
-            found.functions.append(msgspec.structs.replace(function))
+            image.functions.append(msgspec.structs.replace(function))
     if tables.watched or tables.dependents:
-        _add_links(state, letters, found)
-    return found
+        _add_links(state, letters, image)
+    return image
 
 
-def _add_needs(state: State, letters: Sequence[DeadJob], found: BeforeImage) -> None:
+def _add_needs(state: State, letters: Sequence[DeadJob], image: BeforeImage) -> None:
     tables = state.tables
     for letter in letters:
         job_id = letter.job.id
-        turn, row = tables.lock_queues.get(job_id), tables.job_keys.jobs.get(job_id)
+        lock_request, key_row = tables.lock_queues.get(job_id), tables.job_keys.jobs.get(job_id)
         notes = tables.job_notes.of(job_id)
-        if turn is not None or row is not None or notes:
-            locks = turn.locks if turn is not None else ()
-            found.needs[job_id] = Needs(locks, row.keys if row is not None else None, notes)
+        if lock_request is not None or key_row is not None or notes:
+            locks = lock_request.locks if lock_request is not None else ()
+            image.needs[job_id] = Needs(locks, key_row.keys if key_row is not None else None, notes)
 
 
-def _add_links(state: State, letters: Sequence[DeadJob], found: BeforeImage) -> None:
+def _add_links(state: State, letters: Sequence[DeadJob], image: BeforeImage) -> None:
     tables = state.tables
-    waits = {row.first: row for row in found.waits}
+    waits = {row.first: row for row in image.waits}
     callbacks: dict[int, Callbacks] = {}
     for letter in letters:
         job_id = letter.job.id
@@ -194,17 +198,19 @@ def _add_links(state: State, letters: Sequence[DeadJob], found: BeforeImage) -> 
             if watcher.kind == CALLBACKS:
                 callbacks[watcher.id] = tables.callbacks.get(watcher.id)
             elif watcher.kind == WORKFLOWS:
-                found.steps[job_id] = watcher.id, watcher.place
+                image.steps[job_id] = watcher.id, watcher.place
             elif watcher.kind == CALLS and state.level >= LEVEL_11:
                 is_own = tables.callers.get(watcher.id).calls[job_id].is_own
-                found.called += [job_id] if is_own and job_id in tables.jobs else []
+                image.called += [job_id] if is_own and job_id in tables.jobs else []
         caller = tables.callers.find(job_id)
-        done = {i: called for i, called in caller.calls.items() if called.outcome} if caller else {}
-        if done:
-            found.callers.append(Caller(job_id, done))
-    found.waits, found.callbacks = [*waits.values()], [*callbacks.values()]
+        ended_calls = (
+            {i: called for i, called in caller.calls.items() if called.outcome} if caller else {}
+        )
+        if ended_calls:
+            image.callers.append(Caller(job_id, ended_calls))
+    image.waits, image.callbacks = [*waits.values()], [*callbacks.values()]
 
 
-def restored_due_ms(state: State, was_ms: int) -> int:
+def restored_due_ms(state: State, old_due_ms: int) -> int:
     """Return a restored job's due time. From level 11 on it keeps its place in the queue."""
-    return was_ms if state.level >= LEVEL_11 else max(was_ms, state.now_ms)
+    return old_due_ms if state.level >= LEVEL_11 else max(old_due_ms, state.now_ms)

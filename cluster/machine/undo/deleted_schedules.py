@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 
 from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import Omissions, ScheduledWorkflow
-from cluster.machine.schedules.recent_history import record
+from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.run_option_and_workflow_tables import (
     ScheduleLinks,
     ScheduleOmissionTable,
@@ -36,24 +36,24 @@ class ScheduleBeforeImage(Struct, array_like=True, gc=False):
 
 
 # A page that needs none of the later fields leaves them out, so that old logs give the same bytes.
-EARLIER_FIELDS = ScheduleEntry.__struct_fields__.index("starts")
+LEGACY_FIELD_COUNT = ScheduleEntry.__struct_fields__.index("starts")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(ScheduleBeforeImage).decode
 
 
-def keep_schedule(state: State, undo_id: int, row: ScheduleRow) -> None:
+def record_deleted_schedule(state: State, undo_id: int, row: ScheduleRow) -> None:
     """Write a schedule's before-image to the undo log before the schedule is deleted."""
     log, links = state.tables[UndoLog], state.tables.schedule_links.find(row.id)
-    log.writes_to = undo_id
+    log.current_entry_id = undo_id
     entry, omissions = schedule_entry(row), state.tables[ScheduleOmissionTable].find(row.id)
     workflow = state.tables.schedule_workflows.find(row.id)
     runs = state.tables.run_index.by_id.get(row.id)
     if workflow or runs or entry.starts or entry.backfill_runs:
         data = _encode(ScheduleBeforeImage(entry, links, omissions, workflow, runs))
     else:
-        short = astuple(entry)[:EARLIER_FIELDS]
-        data = _encode((short, links, omissions) if omissions else (short, links))
+        legacy_fields = astuple(entry)[:LEGACY_FIELD_COUNT]
+        data = _encode((legacy_fields, links, omissions) if omissions else (legacy_fields, links))
     log.write_page(UndoPage(0, 0, "schedule", 1, data))
 
 
@@ -61,7 +61,7 @@ def schedule_of(data: bytes) -> ScheduleEntry:
     return _decode(data).entry
 
 
-def return_schedule(state: State, data: bytes, effects: Effects) -> Rejected | None:
+def restore_schedule(state: State, data: bytes, effects: Effects) -> Rejected | None:
     """Restore a deleted schedule. The leader decides about the occurrences it has missed."""
     before_image = _decode(data)
     row, calendars = schedule_row(before_image.entry), state.tables.calendars
@@ -87,5 +87,5 @@ def return_schedule(state: State, data: bytes, effects: Effects) -> Rejected | N
             backfill.next_ms = max(backfill.next_ms, state.now_ms + 1)
             backfill.timer = state.timers.add(backfill.next_ms, BACKFILL, [row.id])
     state.schedules_freed[row.id] = None
-    record(state, row, effects, "changed", reason="its deletion was undone")
+    record_event(state, row, effects, "changed", reason="its deletion was undone")
     return None

@@ -17,7 +17,7 @@ from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import Rejected
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.before_image import queues_in
-from cluster.machine.undo.log import APART, UndoLog, UndoPage
+from cluster.machine.undo.log import LIST_ONLY_KINDS, UndoLog, UndoPage
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -54,28 +54,28 @@ def remove_queues(log: UndoLog, prefixes: tuple[str, ...]) -> Iterator[None]:
         yield from _remove_from_entry(log, undo_id, prefixes)
 
 
-def _remove_from_entry(log: UndoLog, undo_id: int, prefix: tuple[str, ...]) -> Iterator[None]:
+def _remove_from_entry(log: UndoLog, undo_id: int, prefixes: tuple[str, ...]) -> Iterator[None]:
     is_changed = False
     for number in sorted(log.pages.get(undo_id, ())):
         page = log.pages.get(undo_id, {}).get(number)  # it may have been evicted meanwhile
-        if page is None or page.kind in APART:
+        if page is None or page.kind in LIST_ONLY_KINDS:
             continue
-        if _has_any(page, prefix):
+        if _matches_prefix(page, prefixes):
             is_changed = True
             if page.kind == "schedule":
                 log.remove_schedule(page)
             else:
-                log.remove_queues(page, prefix, int(Rejected.TENANT_DELETED))
+                log.remove_queues(page, prefixes, int(Rejected.TENANT_DELETED))
         yield from repeat(None, page.jobs)
-    left = log.open_pages(undo_id)
-    if is_changed and left and all(page.kind == "followed" for page in left):
+    remaining_pages = log.restorable_pages(undo_id)
+    if is_changed and remaining_pages and all(page.kind == "followed" for page in remaining_pages):
         # No job can come back, so the jobs that followed from their ends must not be cancelled.
-        for page in left if not log.entries[undo_id].undone else ():
+        for page in remaining_pages if not log.entries[undo_id].undone else ():
             log.take(undo_id, page.number)
 
 
-def _has_any(page: UndoPage, prefix: tuple[str, ...]) -> bool:
+def _matches_prefix(page: UndoPage, prefixes: tuple[str, ...]) -> bool:
     if page.kind != "schedule":
-        return any(queue.startswith(prefix) for queue in queues_in(page.data))
+        return any(queue.startswith(prefixes) for queue in queues_in(page.data))
     schedule = _decode_schedule(page.data).entry
-    return schedule.id.startswith(prefix) or schedule.spec.queue.startswith(prefix)
+    return schedule.id.startswith(prefixes) or schedule.spec.queue.startswith(prefixes)

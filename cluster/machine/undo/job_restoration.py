@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from cluster.machine.base.feature_levels import LEVEL_11
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import Numbered, Rejected, Result, Undone
-from cluster.machine.durable.step_journal import BROKEN
+from cluster.machine.durable.step_journal import JOB_UNSUCCESSFUL
 from cluster.machine.durable.steps_kept_on_retry import trim_for_retry
 from cluster.machine.effects import UNDONE, Finished
 from cluster.machine.jobs import lifecycle
@@ -23,10 +23,10 @@ from cluster.machine.jobs.ending.side_data_for_history import with_needs
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     can_reacquire,
     hold_unique,
-    live_before,
+    live_predecessor,
     release_unique,
 )
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, revived
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, notify_revived
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.per_job_cost_totals import with_spent
@@ -34,9 +34,9 @@ from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
 from cluster.machine.time.correct_one_timestamp import is_user_chosen, mark_as_computed
 from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
-from cluster.machine.undo.before_image import SKIPPED, BeforeImage, mark, restored_due_ms
-from cluster.machine.undo.deleted_schedules import return_schedule
-from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
+from cluster.machine.undo.before_image import SKIPPED, BeforeImage, job_checksum, restored_due_ms
+from cluster.machine.undo.deleted_schedules import restore_schedule
+from cluster.machine.undo.log import PREFIX, RETENTION_MS, BeginUndo, Undo, UndoEntry, UndoLog
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.which_failures_are_handled import would_begin_without
 
@@ -53,9 +53,9 @@ if TYPE_CHECKING:
     from cluster.machine.undo.log import UndoPage
 
 
-AT_ONCE = 100  # jobs handled before yielding to the event loop
-RETURN = lifecycle.transitions("undo")
-RETURN_LATER = lifecycle.transitions("undo_later")
+JOBS_PER_YIELD = 100  # jobs handled before yielding to the event loop
+RESTORE = lifecycle.transitions("undo")
+RESTORE_LATER = lifecycle.transitions("undo_later")
 EXPIRED = lifecycle.transitions("expire")
 
 
@@ -65,7 +65,7 @@ def begin_undo(state: State, command: BeginUndo, effects: Effects) -> Result:
     state.next_job_id += 1  # Undo entries take their ids from the sequence of job ids.
     entry = UndoEntry(undo_id, state.now_ms, command.action, command.by, command.tenant)
     state.tables[UndoLog].open(state, entry)
-    state.timers.expire_key(f"{PREFIX}{undo_id}", state.now_ms + KEPT_MS)
+    state.timers.expire_key(f"{PREFIX}{undo_id}", state.now_ms + RETENTION_MS)
     return Numbered(undo_id)
 
 
@@ -78,13 +78,13 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
             log.restore(page)
         return Rejected.UNKNOWN
     if page.kind == "schedule":
-        refused = return_schedule(state, page.data, effects)
-        if refused:
+        rejection = restore_schedule(state, page.data, effects)
+        if rejection:
             log.restore(page)
-        log.count_undone(page.undo_id, not refused)
-        return refused or Undone([], [])
+        log.count_undone(page.undo_id, not rejection)
+        return rejection or Undone([], [])
     if page.kind == "followed":
-        codes = yield from _stop_followers(state, page.named(), effects)
+        codes = yield from _cancel_follow_ups(state, page.named(), effects)
         return _result_of(log, page, codes)
     before_image = page.before_image()
     if page.kind == "cancelled":
@@ -101,17 +101,19 @@ def _restore_page(
     side_data = SideData.of(state, page, before_image, command.completed)
     letters = sorted(before_image.jobs(), key=lambda letter: letter.job.id)
     if _RESTORERS[page.kind] is _revert_replay and state.level >= LEVEL_11:
-        gone = {letter.job.id for letter in letters if letter.job.id not in state.tables.jobs}
-        if gone:
-            side_data.cancelled.update((yield from log.cancelled(gone)))
+        missing_ids = {
+            letter.job.id for letter in letters if letter.job.id not in state.tables.jobs
+        }
+        if missing_ids:
+            side_data.cancelled.update((yield from log.cancelled(missing_ids)))
     codes = yield from _restore_jobs(state, page, letters, side_data, effects)
     _report_undone(page, codes, effects)
-    left = {job_id for job_id, code in codes.items() if code in NOT_YET}
-    undone = [*codes.values()].count(0)
-    log.count_undone(page.undo_id, undone, len(codes) - undone - len(left))
-    if left:
-        log.put_back(page, before_image, left)
-    return _result_of(log, page, codes | dict.fromkeys(side_data.begun, int(Rejected.NOT_READY)))
+    deferred_ids = {job_id for job_id, code in codes.items() if code in TEMPORARY_REJECTIONS}
+    restored_count = [*codes.values()].count(0)
+    log.count_undone(page.undo_id, restored_count, len(codes) - restored_count - len(deferred_ids))
+    if deferred_ids:
+        log.put_back(page, before_image, deferred_ids)
+    return _result_of(log, page, codes | dict.fromkeys(side_data.started, int(Rejected.NOT_READY)))
 
 
 @bulk_fast_paths.restore_rows.with_fallback_in_steps
@@ -122,10 +124,10 @@ def _restore_jobs(
     codes, restorer = dict[int, int](), _RESTORERS[page.kind]
     for letter in letters:
         codes[letter.job.id] = int(restorer(state, letter, side_data, effects) or 0)
-        if side_data.needless:
-            yield from _stop_followers(state, side_data.needless, effects)
-            side_data.needless.clear()
-        if len(codes) % AT_ONCE == 0:
+        if side_data.to_cancel:
+            yield from _cancel_follow_ups(state, side_data.to_cancel, effects)
+            side_data.to_cancel.clear()
+        if len(codes) % JOBS_PER_YIELD == 0:
             yield
     return codes
 
@@ -139,7 +141,7 @@ def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> N
             continue
         if job.state == lifecycle.RUNNING:
             job.started_ms = 0  # this attempt did take place
-        if job.run_at_ms == lifecycle.FOR_JOBS_MS:
+        if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
             job.run_at_ms = letter.finished_ms
         is_skipped = letter.error_type == SKIPPED
         job.state = lifecycle.SKIPPED if is_skipped else lifecycle.CANCELLED
@@ -147,24 +149,26 @@ def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> N
 
 
 def _result_of(log: UndoLog, page: UndoPage, codes: dict[int, int]) -> Undone:
-    gone = {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
-    log.record_unrestorable(page.undo_id, gone)
+    unrestorable = {
+        job_id: code for job_id, code in codes.items() if code and code not in TEMPORARY_REJECTIONS
+    }
+    log.record_unrestorable(page.undo_id, unrestorable)
     return Undone([*codes], [*codes.values()])
 
 
-def _stop_followers(state: State, ids: list[int], effects: Effects) -> Steps[dict[int, int]]:
+def _cancel_follow_ups(state: State, ids: list[int], effects: Effects) -> Steps[dict[int, int]]:
     """Cancel the follow-up jobs that have not started, without triggering their callbacks."""
     codes = dict[int, int]()
     for job_id in ids:
-        if have_begun(state, (job_id,)):
+        if started_jobs(state, (job_id,)):
             codes[job_id] = int(Rejected.NOT_READY)
         else:
-            own = state.mutable_job(job_id)
-            assert own is not None
+            job = state.mutable_job(job_id)
+            assert job is not None
             _forget_callbacks(state, job_id)
-            cancel_one(state, own, "what it followed was undone", effects)
+            cancel_one(state, job, "what it followed was undone", effects)
             codes[job_id] = 0
-        if len(codes) % AT_ONCE == 0:
+        if len(codes) % JOBS_PER_YIELD == 0:
             yield
     return codes
 
@@ -184,21 +188,23 @@ def _restore_cancelled(
     state: State, letter: DeadJob, side_data: SideData, effects: Effects
 ) -> Rejected | None:
     job, tables = letter.job, state.tables
-    wait = side_data.wait_of(state, job)
-    if refused := why_not_restorable(state, letter, side_data):
-        return refused
-    gone_ms = state.now_ms - letter.finished_ms
+    dependency_row = side_data.dependency_row_of(state, job)
+    if rejection := why_not_restorable(state, letter, side_data):
+        return rejection
+    cancelled_for_ms = state.now_ms - letter.finished_ms
     due_ms = job.run_at_ms if job.state != lifecycle.RUNNING else state.now_ms
-    if due_ms == lifecycle.FOR_JOBS_MS:  # It waited for a lock or for other jobs.
-        due_ms = wait.run_at_ms if wait is not None else 0
+    if due_ms == lifecycle.BLOCKED_DUE_MS:  # It waited for a lock or for other jobs.
+        due_ms = dependency_row.run_at_ms if dependency_row is not None else 0
     function = side_data.functions.get(job.id)
     if function is not None and function.waits and function.away == job.attempt:
         due_ms = 0  # It was suspended, and only its next attempt can reopen its waits.
     since_ms = (
-        restored_due_ms(state, _due_since_ms(state, job, gone_ms)) if due_ms else state.now_ms
+        restored_due_ms(state, _due_since_ms(state, job, cancelled_for_ms))
+        if due_ms
+        else state.now_ms
     )
-    if wait is not None:
-        wait = _restore_dependency_row(state, wait)
+    if dependency_row is not None:
+        dependency_row = _restore_dependency_row(state, dependency_row)
     spec_row = tables.intern_spec(job.spec_row.spec)
     spec_row.jobs += 1
     job.spec_row, job.worker_id, job.started_ms = spec_row, 0, 0
@@ -208,27 +214,27 @@ def _restore_cancelled(
     else:
         state.totals.uncancelled += 1
     if job.extra is not None:
-        _restore_timers(state, job, job.extra, gone_ms)
+        _restore_timers(state, job, job.extra, cancelled_for_ms)
     job.state = lifecycle.CANCELLED
     tables.jobs.add_restored(job)
     _restore_side_tables(state, job.id, side_data)
-    if wait is not None or due_ms > state.now_ms:
-        job.state = RETURN_LATER[job.state]
-        job.run_at_ms = lifecycle.FOR_JOBS_MS if wait is not None else due_ms
+    if dependency_row is not None or due_ms > state.now_ms:
+        job.state = RESTORE_LATER[job.state]
+        job.run_at_ms = lifecycle.BLOCKED_DUE_MS if dependency_row is not None else due_ms
         job.timer = state.timers.add_due(job.run_at_ms, job.id)
     else:
-        job.state, job.run_at_ms = RETURN[job.state], since_ms
+        job.state, job.run_at_ms = RESTORE[job.state], since_ms
         effects.jobs_ready.append(job)
     tables.count(job, job.state, +1)
     return None
 
 
-def _due_since_ms(state: State, job: Job, gone_ms: int) -> int:
+def _due_since_ms(state: State, job: Job, cancelled_for_ms: int) -> int:
     """Return the time since which a restored job counts as due. The queue timeout is derived from
     this time and the expiry, so both move together."""
     due_ms, extra = job.run_at_ms, job.extra
     if extra is not None and extra.expires_at_ms and not is_user_chosen(extra.expires_at_ms):
-        due_ms = state.now_ms if job.state == lifecycle.RUNNING else due_ms + gone_ms
+        due_ms = state.now_ms if job.state == lifecycle.RUNNING else due_ms + cancelled_for_ms
     return min(due_ms, state.now_ms)
 
 
@@ -237,31 +243,31 @@ def _is_held_behind(state: State, key: str, job_id: int) -> bool:
     return record is not None and record.job_id in state.tables.dependents.queued_behind(job_id)
 
 
-def _restore_dependency_row(state: State, wait: Dependents) -> Dependents | None:
+def _restore_dependency_row(state: State, dependency_row: Dependents) -> Dependents | None:
     """Restore a dependency row and return it. Return None if all dependencies have ended."""
     table = state.tables.dependents
-    if table.of(wait.first) is not None:
-        return wait
-    still = tuple(job_id for job_id in wait.open if job_id in state.tables.jobs)
-    if still:
-        table.put(replace(wait, open=still))
-        return wait
+    if table.of(dependency_row.first) is not None:
+        return dependency_row
+    live_ids = tuple(job_id for job_id in dependency_row.open if job_id in state.tables.jobs)
+    if live_ids:
+        table.put(replace(dependency_row, open=live_ids))
+        return dependency_row
     return None
 
 
-def _restore_timers(state: State, job: Job, extra: JobExtra, gone_ms: int) -> None:
+def _restore_timers(state: State, job: Job, extra: JobExtra, cancelled_for_ms: int) -> None:
     """Restore a job's timers, unique key and schedule run. Timeouts are extended by the time that
     the job was cancelled, but an expiry that was given as a timestamp stays."""
     extra.stop_by_ms = 0
-    expires_ms, has_begun = extra.expires_at_ms, job.state == lifecycle.RUNNING
+    expires_ms, was_running = extra.expires_at_ms, job.state == lifecycle.RUNNING
     if expires_ms and not is_user_chosen(expires_ms):
-        waits_since_ms = state.now_ms - job.run_at_ms if has_begun else gone_ms
-        expires_ms = mark_as_computed(max(expires_ms + waits_since_ms, state.now_ms + 1))
+        extension_ms = state.now_ms - job.run_at_ms if was_running else cancelled_for_ms
+        expires_ms = mark_as_computed(max(expires_ms + extension_ms, state.now_ms + 1))
         extra.expires_at_ms = expires_ms
     if expires_ms > state.now_ms:
         extra.expire_timer = state.timers.add(expires_ms, EXPIRE, [job.id])
     if extra.deadline_ms:
-        extra.deadline_ms = max(extra.deadline_ms + gone_ms, state.now_ms + 1)
+        extra.deadline_ms = max(extra.deadline_ms + cancelled_for_ms, state.now_ms + 1)
         extra.deadline_timer = state.timers.add(extra.deadline_ms, DEADLINE, [job.id])
     if (key := extra.unique_key) and not _is_held_behind(state, key, job.id):
         hold_unique(state, key, job.id)
@@ -269,16 +275,16 @@ def _restore_timers(state: State, job: Job, extra: JobExtra, gone_ms: int) -> No
         state.tables.add_run(extra.schedule_id, job.id)
 
 
-def _records_before(function: Function, since_ms: int | None) -> int:
+def _records_to_keep(function: Function, since_ms: int | None) -> int:
     """Return how many records a restored function keeps. Records of calls that the same operation
     cancelled are dropped, so that the function makes those calls again."""
     count = len(function.records)
     while count and since_ms is not None:
-        last = function.records[count - 1]
+        record = function.records[count - 1]
         if (
-            last.kind != BROKEN
-            or last.at_ms < since_ms
-            or status_in(bytes(last.value)) != "cancelled"
+            record.kind != JOB_UNSUCCESSFUL
+            or record.at_ms < since_ms
+            or status_in(bytes(record.value)) != "cancelled"
         ):
             break
         count -= 1
@@ -299,23 +305,23 @@ def _restore_side_tables(state: State, job_id: int, side_data: SideData) -> None
     if (checkpoint := side_data.checkpoints.get(job_id)) is not None:
         tables.checkpoints.put(state, checkpoint)
     function = side_data.functions.get(job_id)
-    tables.mailboxes.bring_back(job_id, () if function is None else function.records)
+    tables.mailboxes.reactivate(job_id, () if function is None else function.records)
     if function is not None:
         function.waits = ()  # The next attempt reopens them.
         function.size = sum(record.size for record in function.records)
         tables.functions.load([function])
-        trim_for_retry(state, job_id, _records_before(function, side_data.since_ms))
+        trim_for_retry(state, job_id, _records_to_keep(function, side_data.since_ms))
     if (caller := side_data.callers.get(job_id)) is not None:
-        side_data.needless.extend(state.tables.undo_log.undos_of(job_id))
+        side_data.to_cancel.extend(state.tables.undo_log.compensation_ids(job_id))
         tables.callers.put(caller)
     if (row := side_data.callbacks.get(job_id)) is not None:
-        known = tables.callbacks.find(row.first)
-        left = known.left if known is not None else 0
-        tables.callbacks.put(replace(row, left=left + 1))
+        existing = tables.callbacks.find(row.first)
+        remaining = existing.left if existing is not None else 0
+        tables.callbacks.put(replace(row, left=remaining + 1))
     if job_id in before_image.steps:
-        needless, begun = rejoin_workflow(state, job_id, *before_image.steps[job_id])
-        side_data.needless.extend(needless)
-        side_data.begun.extend(begun)
+        to_cancel, started = rejoin_workflow(state, job_id, *before_image.steps[job_id])
+        side_data.to_cancel.extend(to_cancel)
+        side_data.started.extend(started)
 
 
 # -- dead letters ----------------------------------------------------------------------------------
@@ -341,8 +347,8 @@ def _revert_replay(
 ) -> Rejected | None:
     """Turn a replayed job back into its dead letter, without triggering callbacks."""
     job_id, tables = letter.job.id, state.tables
-    if refused := why_replay_not_revertible(state, letter, side_data):
-        return refused
+    if rejection := why_replay_not_revertible(state, letter, side_data):
+        return rejection
     job = tables.jobs.row(job_id)
     assert job is not None
     effects.jobs_withdrawn.append(job)
@@ -397,7 +403,7 @@ _RESTORERS: dict[str, Callable[[State, DeadJob, SideData, Effects], Rejected | N
 # Decides why an undo cannot restore a job. Nothing here changes the state.
 
 # Temporary rejections: a later attempt may restore the job.
-NOT_YET = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
+TEMPORARY_REJECTIONS = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
 
 
 class SideData(NamedTuple):
@@ -412,8 +418,8 @@ class SideData(NamedTuple):
     checkpoints: dict[int, Checkpoint]
     functions: dict[int, Function]
     callers: dict[int, Caller]
-    needless: list[int]  # follow-up jobs to cancel, because their cause is being undone
-    begun: list[int]  # follow-up jobs that have already started
+    to_cancel: list[int]  # follow-up jobs to cancel, because their cause is being undone
+    started: list[int]  # follow-up jobs that have already started
     cancelled: set[int]  # replayed jobs that another undo brings back
 
     @classmethod
@@ -436,14 +442,14 @@ class SideData(NamedTuple):
             {each.job_id: each for each in before_image.callers}, [], [], set(),
         )  # fmt: skip
 
-    def wait_of(self, state: State, job: Job) -> Dependents | None:
+    def dependency_row_of(self, state: State, job: Job) -> Dependents | None:
         """Return the dependency row of a cancelled job that was waiting for other jobs."""
-        if job.run_at_ms != lifecycle.FOR_JOBS_MS:
+        if job.run_at_ms != lifecycle.BLOCKED_DUE_MS:
             return None
         return state.tables.dependents.of(job.id) or self.waits.get(job.id)
 
 
-def can_foresee(pages: Sequence[UndoPage]) -> bool:
+def is_dry_run_reliable(pages: Sequence[UndoPage]) -> bool:
     """Return whether a dry run is reliable. It is not if follow-up jobs were cancelled too, because
     they look as if they had started."""
     return not any(page.kind == "cancelled" and page.first > page.undo_id for page in pages)
@@ -452,16 +458,18 @@ def can_foresee(pages: Sequence[UndoPage]) -> bool:
 def predict_unrestorable(state: State, page: UndoPage) -> dict[int, int]:
     """Predict the jobs of a page that an undo cannot restore, with their rejection codes."""
     if page.kind == "followed":
-        return dict.fromkeys(have_begun(state, page.named()), int(Rejected.NOT_READY))
+        return dict.fromkeys(started_jobs(state, page.named()), int(Rejected.NOT_READY))
     if page.kind not in ("cancelled", "replayed"):
         return {}
-    before_image, why = (
+    before_image, check = (
         page.before_image(),
         why_not_restorable if page.kind == "cancelled" else why_replay_not_revertible,
     )
     side_data = SideData.of(state, page, before_image, [])
-    codes = {each.job.id: why(state, each, side_data) for each in before_image.jobs()}
-    return {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
+    codes = {each.job.id: check(state, each, side_data) for each in before_image.jobs()}
+    return {
+        job_id: code for job_id, code in codes.items() if code and code not in TEMPORARY_REJECTIONS
+    }
 
 
 def why_not_restorable(state: State, letter: DeadJob, side_data: SideData) -> Rejected | None:
@@ -471,7 +479,7 @@ def why_not_restorable(state: State, letter: DeadJob, side_data: SideData) -> Re
         return Rejected.STALE_VERSION
     if job.id in side_data.called:  # Its caller no longer waits, and may be compensating.
         return Rejected.CALLED
-    wait = side_data.wait_of(state, job)
+    dependency_row = side_data.dependency_row_of(state, job)
     if job.id in tables.stopping.by_job:
         return Rejected.IN_USE
     if not _can_rejoin(state, job.id, side_data):
@@ -484,49 +492,55 @@ def why_not_restorable(state: State, letter: DeadJob, side_data: SideData) -> Re
             and 0 < expires_ms <= state.now_ms
         ):
             return Rejected.ENDED
-        if extra.unique_key and not _is_key_free(state, extra, job.id, wait):
+        if extra.unique_key and not _is_key_free(state, extra, job.id, dependency_row):
             return Rejected.CONFLICT
-    if wait is not None and tables.dependents.of(job.id) is None and not wait.in_order:
-        over = [each for each in wait.open if each not in tables.jobs]
-        if any(each not in side_data.completed for each in over):
+    if (
+        dependency_row is not None
+        and tables.dependents.of(job.id) is None
+        and not dependency_row.in_order
+    ):
+        ended_ids = [each for each in dependency_row.open if each not in tables.jobs]
+        if any(each not in side_data.completed for each in ended_ids):
             return Rejected.JOB_OVER
     return None
 
 
-def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | None) -> bool:
+def _is_key_free(
+    state: State, extra: JobExtra, job_id: int, dependency_row: Dependents | None
+) -> bool:
     """Return whether the job can take its unique key again. The key may also be held by the job's
     predecessor, to which it had returned."""
     if can_reacquire(state, extra, job_id):
         return True
     holder = state.tables.uniques[extra.unique_key].job_id
-    if wait is not None and wait.in_order and holder in wait.open:
+    if dependency_row is not None and dependency_row.in_order and holder in dependency_row.open:
         return True
-    return holder == live_before(state, extra.unique_key, job_id)
+    return holder == live_predecessor(state, extra.unique_key, job_id)
 
 
 def _can_rejoin(state: State, job_id: int, side_data: SideData) -> bool:
     """Return whether the job's workflow or durable function can continue if the job is restored."""
     if job_id in side_data.callers:
-        undos = state.tables.undo_log.undos_of(job_id)
-        if not undos or _is_begun(state, undos, side_data):
+        undo_ids = state.tables.undo_log.compensation_ids(job_id)
+        if not undo_ids or _has_compensation_started(state, undo_ids, side_data):
             return False
     if job_id not in side_data.before_image.steps:
         return True
-    flow_id, place = side_data.before_image.steps[job_id]
-    if can_rejoin(state, job_id, flow_id, place):
+    flow_id, step_index = side_data.before_image.steps[job_id]
+    if can_rejoin(state, job_id, flow_id, step_index):
         return True
     flow = state.tables.workflows.by_id.get(flow_id)
-    if flow is not None and flow.undoes and place >= 0:
-        _is_begun(state, undos_of(flow), side_data)
+    if flow is not None and flow.undoes and step_index >= 0:
+        _has_compensation_started(state, compensation_ids(flow), side_data)
     return False
 
 
-def _is_begun(state: State, undos: Sequence[int], side_data: SideData) -> bool:
+def _has_compensation_started(state: State, undo_ids: Sequence[int], side_data: SideData) -> bool:
     """Return whether any of these compensation jobs has started. Those that have are added to
     `side_data.begun`."""
-    begun = have_begun(state, undos)
-    side_data.begun.extend(begun)
-    return bool(begun)
+    started = started_jobs(state, undo_ids)
+    side_data.started.extend(started)
+    return bool(started)
 
 
 def why_replay_not_revertible(
@@ -539,7 +553,7 @@ def why_replay_not_revertible(
         return Rejected.FINISHED
     if job is None or job.state not in PENDING or job.attempt != letter.job.attempt:
         return Rejected.NOT_READY
-    if mark(job) != side_data.before_image.marks.get(job_id):
+    if job_checksum(job) != side_data.before_image.marks.get(job_id):
         return Rejected.STALE_VERSION
     if any(watcher.kind not in (CALLBACKS, MAILBOXES) for watcher in tables.watched.of(job_id)):
         return Rejected.UNDONE
@@ -554,110 +568,115 @@ def why_replay_not_revertible(
 # shipped.
 
 
-def have_begun(state: State, job_ids: Iterable[int]) -> list[int]:
+def started_jobs(state: State, job_ids: Iterable[int]) -> list[int]:
     """Return those of these jobs that have started at least once or have ended."""
     rows = ((job_id, state.tables.jobs.get(job_id)) for job_id in job_ids)
     return [i for i, job in rows if job is None or job.attempt or job.state not in PENDING]
 
 
-def can_rejoin(state: State, job_id: int, flow_id: int, place: int) -> bool:
-    """Return whether the workflow can take this job back as a step, or as a step's undo (`place` <
-    0)."""
+def can_rejoin(state: State, job_id: int, flow_id: int, step_index: int) -> bool:
+    """Return whether the workflow can take this job back as a step, or as a step's undo
+    (`step_index` < 0)."""
     flow = state.tables.workflows.by_id.get(flow_id)
     if flow is None:
         return False
-    if not _belongs_to_step(flow, job_id, place):
+    if not _belongs_to_step(flow, job_id, step_index):
         return False
-    if place < 0:
-        return flow.steps[~place].undo != WAITING
-    return flow.cancelled is None and not (flow.undoes and have_begun(state, undos_of(flow)))
+    if step_index < 0:
+        return flow.steps[~step_index].undo != WAITING
+    return flow.cancelled is None and not (
+        flow.undoes and started_jobs(state, compensation_ids(flow))
+    )
 
 
-def _belongs_to_step(flow: Workflow, job_id: int, place: int) -> bool:
+def _belongs_to_step(flow: Workflow, job_id: int, step_index: int) -> bool:
     """Return whether the job still belongs to the step, which may have been restarted since."""
-    step, is_group = flow.steps[max(place, ~place)], flow.plans[max(place, ~place)].is_group
-    if place < 0:
+    step, is_group = (
+        flow.steps[max(step_index, ~step_index)],
+        flow.plans[max(step_index, ~step_index)].is_group,
+    )
+    if step_index < 0:
         return job_id in step.undo_bad if is_group else step.undo_id == job_id
     return job_id in step.bad if is_group else step.job_id == job_id
 
 
-def reattach_dead_letter(state: State, job_id: int, flow_id: int, place: int) -> bool:
+def reattach_dead_letter(state: State, job_id: int, flow_id: int, step_index: int) -> bool:
     """Reattach a purged dead letter to its workflow. Return False if that is not possible."""
     flow = state.tables.workflows.by_id.get(flow_id)
     if flow is None:
         return False
-    if place < 0 and flow.plans[~place].is_group:
-        flow.steps[~place].undo_bad[job_id] = b""
-    if not _belongs_to_step(flow, job_id, place):
+    if step_index < 0 and flow.plans[~step_index].is_group:
+        flow.steps[~step_index].undo_bad[job_id] = b""
+    if not _belongs_to_step(flow, job_id, step_index):
         return False
-    if place >= 0 and flow.plans[place].is_group:
-        flow.steps[place].bad[job_id] = b""  # The dead letter holds the payload.
-        state.tables.workflows.weigh(flow)
-    state.tables.watched.add(job_id, Watcher(WORKFLOWS, flow_id, place))
+    if step_index >= 0 and flow.plans[step_index].is_group:
+        flow.steps[step_index].bad[job_id] = b""  # The dead letter holds the payload.
+        state.tables.workflows.update_size(flow)
+    state.tables.watched.add(job_id, Watcher(WORKFLOWS, flow_id, step_index))
     return True
 
 
-def undos_of(flow: Workflow) -> list[int]:
+def compensation_ids(flow: Workflow) -> list[int]:
     """Return the ids of the compensation jobs that the workflow has created so far."""
-    found = list[int]()
+    job_ids = list[int]()
     for step in flow.steps:
-        found += [step.undo_id] if step.undo_id else []
-        found += step.undo_bad
-        found += [
+        job_ids += [step.undo_id] if step.undo_id else []
+        job_ids += step.undo_bad
+        job_ids += [
             i for first, (count, _) in step.undo_runs.items() for i in range(first, first + count)
         ]
-    return found
+    return job_ids
 
 
 def rejoin_workflow(
-    state: State, job_id: int, flow_id: int, place: int
+    state: State, job_id: int, flow_id: int, step_index: int
 ) -> tuple[list[int], list[int]]:
     """Reattach a restored job to its workflow. Return the jobs to cancel, which the workflow no
     longer watches, and the dependent jobs that have already started."""
     flow, watched = state.tables.workflows.by_id[flow_id], state.tables.watched
-    needless, begun = list[int](), list[int]()
-    if place >= 0:
+    to_cancel, started = list[int](), list[int]()
+    if step_index >= 0:
         if flow.undoes:
-            needless += _abort_compensation(state, flow)
-        for later in state.tables.workflows.graphs[flow.id].followers[place]:
-            if flow.steps[later].state == RUNNING and not would_begin_without(
-                flow, later, (place,)
+            to_cancel += _abort_compensation(state, flow)
+        for dependent in state.tables.workflows.graphs[flow.id].followers[step_index]:
+            if flow.steps[dependent].state == RUNNING and not would_begin_without(
+                flow, dependent, (step_index,)
             ):
-                _withdraw(state, flow, later, needless, begun)
-        if flow.plans[place].is_group:
-            flow.steps[place].bad[job_id] = b""  # The job holds the payload.
-            state.tables.workflows.weigh(flow)
-    watched.add(job_id, Watcher(WORKFLOWS, flow_id, place))
-    revived(state, job_id)
-    return needless, begun
+                _withdraw_step(state, flow, dependent, to_cancel, started)
+        if flow.plans[step_index].is_group:
+            flow.steps[step_index].bad[job_id] = b""  # The job holds the payload.
+            state.tables.workflows.update_size(flow)
+    watched.add(job_id, Watcher(WORKFLOWS, flow_id, step_index))
+    notify_revived(state, job_id)
+    return to_cancel, started
 
 
-def _withdraw(
-    state: State, flow: Workflow, place: int, needless: list[int], begun: list[int]
+def _withdraw_step(
+    state: State, flow: Workflow, step_index: int, to_cancel: list[int], started: list[int]
 ) -> None:
     """Reset a step that started only because of the end that is being undone. If its job has
-    already started, add the job to `begun` instead."""
-    step = flow.steps[place]
-    if not step.job_id or have_begun(state, (step.job_id,)):
-        begun += [step.job_id] if step.job_id else step.runs
+    already started, add the job to `started` instead."""
+    step = flow.steps[step_index]
+    if not step.job_id or started_jobs(state, (step.job_id,)):
+        started += [step.job_id] if step.job_id else step.runs
         return
-    state.tables.watched.drop(step.job_id, Watcher(WORKFLOWS, flow.id, place))
-    needless.append(step.job_id)
-    flow.steps[place], flow.unjudged = Step(), True
+    state.tables.watched.drop(step.job_id, Watcher(WORKFLOWS, flow.id, step_index))
+    to_cancel.append(step.job_id)
+    flow.steps[step_index], flow.unjudged = Step(), True
 
 
 def _abort_compensation(state: State, flow: Workflow) -> list[int]:
     """Abort a workflow's compensation, and return the compensation jobs to cancel."""
-    watched, needless = state.tables.watched, undos_of(flow)
-    for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
+    watched, to_cancel = state.tables.watched, compensation_ids(flow)
+    for step_index, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
         if step.undo_id:
-            watched.drop(step.undo_id, Watcher(WORKFLOWS, flow.id, ~place))
+            watched.drop(step.undo_id, Watcher(WORKFLOWS, flow.id, ~step_index))
         for first, (count, _) in step.undo_runs.items():
             watched.drop_run(first)
             assert plan.undo is not None
-            before = len(plan.undo.opening) + len(b'"job":')
+            prefix_length = len(plan.undo.opening) + len(b'"job":')
             ids = range(first + count - 1, first - 1, -1)  # the latest was to be undone first
-            step.done += [state.tables.jobs[i].payload[before:-1] for i in ids]
+            step.done += [state.tables.jobs[i].payload[prefix_length:-1] for i in ids]
         step.undo, step.undo_id, step.undo_open, step.undo_runs = WAITING, 0, 0, {}
     flow.undoes = False
-    return needless
+    return to_cancel

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from cluster.machine.audit.trail import Label
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import letter_weight
@@ -26,8 +26,8 @@ from cluster.machine.undo.before_image import (
     before_image_of,
     decode_before_image,
     ids_in,
+    job_checksum,
     letters_of,
-    mark,
 )
 from cluster.schedule_timing_types import Count, Id
 
@@ -39,16 +39,16 @@ if TYPE_CHECKING:
     from cluster.machine.tables import Job
     from cluster.machine.time.correct_one_timestamp import Shift
 
-KEPT_MS = 3_600_000
+RETENTION_MS = 3_600_000
 BYTES_MAX = 64 << 20  # all pages; the tenant that uses the most loses pages first
 PAGE_BYTES = 1 << 20
 ENTRIES_MAX = 10_000
-ENTRY_BYTES = 200  # overhead per page
+PAGE_OVERHEAD_BYTES = 200  # overhead per page
 PREFIX = "n:"  # marks undo entries among the expiry timer keys
 
 INDEXED_BYTES = 150  # overhead per job in the in-memory indexes
 
-APART = ("followed", "left")  # page kinds whose jobs are not to be restored
+LIST_ONLY_KINDS = ("followed", "left")  # page kinds whose jobs are not to be restored
 
 Kind = Literal["cancelled", "purged", "replayed", "followed", "schedule", "left"]
 
@@ -115,7 +115,7 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
     @property
     def size(self) -> int:
         indexed = len(self.ran) + len(self.undos)
-        return len(self.data) + indexed * INDEXED_BYTES + ENTRY_BYTES
+        return len(self.data) + indexed * INDEXED_BYTES + PAGE_OVERHEAD_BYTES
 
     @property
     def turn(self) -> tuple[int, int, int]:
@@ -143,20 +143,20 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
         return dict(zip(self.named(), self.data[8 * self.jobs :], strict=True))
 
 
-def _parts(state: State, letters: Sequence[DeadJob]) -> Iterator[list[DeadJob]]:
+def _split_into_pages(state: State, letters: Sequence[DeadJob]) -> Iterator[list[DeadJob]]:
     """Split jobs into pages by size, so that large ones do not block the event loop for long."""
     functions = state.tables.functions
-    if state.level < LEVEL_12 or not functions.large.total:
-        return lists_by_weight(letters, letter_weight, PAGE_BYTES)
+    if state.level < LEVEL_12 or not functions.large_usage.total:
+        return chunks_by_weight(letters, letter_weight, PAGE_BYTES)
 
-    def weight(some: list[DeadJob]) -> int:
-        rows = filter(None, (functions.find(letter.job.id) for letter in some))
-        return letter_weight(some) + sum([row.size for row in rows])
+    def weight(batch: list[DeadJob]) -> int:
+        rows = filter(None, (functions.find(letter.job.id) for letter in batch))
+        return letter_weight(batch) + sum([row.size for row in rows])
 
-    return lists_by_weight(letters, weight, PAGE_BYTES)
+    return chunks_by_weight(letters, weight, PAGE_BYTES)
 
 
-def _packed(job_ids: list[int]) -> bytes:
+def _pack_ids(job_ids: list[int]) -> bytes:
     return b"".join(job_id.to_bytes(8, "big") for job_id in job_ids)
 
 
@@ -176,11 +176,11 @@ class UndoLog:
     def __init__(self) -> None:
         self.entries: dict[int, UndoEntry] = {}
         self.pages: dict[int, dict[int, UndoPage]] = {}  # by entry and number
-        self.writes_to = 0  # the entry that the current command writes to; otherwise 0
-        self._followed: list[int] = []  # until `close`
-        self._undos: list[tuple[int, int, int]] = []  # until `close`
-        self._undone_by: dict[int, range] = {}  # function id -> its compensation jobs
-        self._ran: dict[int, int] = {}  # id of a stopping job -> entry id
+        self.current_entry_id = 0  # the entry that the current command writes to; otherwise 0
+        self._follow_up_ids: list[int] = []  # until `close`
+        self._pending_compensations: list[tuple[int, int, int]] = []  # until `close`
+        self._compensations: dict[int, range] = {}  # function id -> its compensation jobs
+        self._entry_by_stopping_job: dict[int, int] = {}  # id of a stopping job -> entry id
         self._bytes = Counter[str]()  # by tenant
         self._counts = Usage()  # of entries
 
@@ -190,9 +190,9 @@ class UndoLog:
     def records(self) -> Iterator[UndoRecord]:
         if self.entries:
             yield UndoRecord([*self.entries.values()], [])
-        pages = (page for of_one in self.pages.values() for page in of_one.values())
-        for some in lists_by_weight(pages, lambda part: sum(page.size for page in part)):
-            yield UndoRecord([], some)
+        pages = (page for entry_pages in self.pages.values() for page in entry_pages.values())
+        for batch in chunks_by_weight(pages, lambda part: sum(page.size for page in part)):
+            yield UndoRecord([], batch)
 
     def load(self, record: UndoRecord) -> None:
         for entry in record.entries:
@@ -202,7 +202,7 @@ class UndoLog:
             self._put(page)
 
     def expiries(self) -> Iterator[tuple[str, int]]:
-        return ((f"{PREFIX}{e.id}", e.at_ms + KEPT_MS) for e in self.entries.values())
+        return ((f"{PREFIX}{e.id}", e.at_ms + RETENTION_MS) for e in self.entries.values())
 
     # -- writing -----------------------------------------------------------------------------------
 
@@ -214,7 +214,7 @@ class UndoLog:
         self.entries[entry.id] = entry
         self._counts.add(entry.tenant)
 
-    def keep_live(
+    def record_live(
         self, state: State, jobs: Sequence[Job], skipped: Sequence[Dependents] = ()
     ) -> Steps[None]:
         """Record live jobs that are about to be cancelled. If they are about to be skipped instead,
@@ -226,31 +226,38 @@ class UndoLog:
         self, state: State, kind: Kind, letters: Sequence[DeadJob], waits: Sequence[Dependents] = ()
     ) -> Steps[None]:
         """Record the before-images of these jobs in the current entry."""
-        old = [letter for letter in letters if letter.job.id < self.writes_to]
-        new = [letter for letter in letters if letter.job.id > self.writes_to]  # see `turn`
-        for count, some in enumerate(chain(_parts(state, old), _parts(state, new))):
+        old = [letter for letter in letters if letter.job.id < self.current_entry_id]
+        # see `restore_order`
+        new = [letter for letter in letters if letter.job.id > self.current_entry_id]
+        for count, batch in enumerate(
+            chain(_split_into_pages(state, old), _split_into_pages(state, new))
+        ):
             if count:
                 yield
-            ran = tuple(each.job.id for each in some if each.job.state == lifecycle.RUNNING)
-            before_image = before_image_of(state, some, waits)
+            running_ids = tuple(
+                each.job.id for each in batch if each.job.state == lifecycle.RUNNING
+            )
+            before_image = before_image_of(state, batch, waits)
             if not self._drop_if_too_large(state, before_image):
-                self.write(kind, before_image, ran)
+                self.write(kind, before_image, running_ids)
 
     def _drop_if_too_large(self, state: State, before_image: BeforeImage) -> bool:
         """Return whether a before-image must be dropped because its step journals alone cannot fit
         into the undo log, and count its jobs as lost if so. Encoding it first would read gigabytes
         from disk when thousands of functions are cancelled."""
-        entry = self.entries.get(self.writes_to)
+        entry = self.entries.get(self.current_entry_id)
         if state.level < LEVEL_12 or not before_image.functions:
             return False
         if entry is not None:
             size = sum([len(each.value) for row in before_image.functions for each in row.records])
-            own = self._bytes[entry.tenant] + size
-            is_largest = own > max(self._bytes.values(), default=0)
+            tenant_bytes = self._bytes[entry.tenant] + size
+            is_largest = tenant_bytes > max(self._bytes.values(), default=0)
             if not is_largest or self._bytes.total() + size <= BYTES_MAX:
                 return False
-            jobs = len(before_image.letters.jobs.ids)
-            self.entries[entry.id] = replace(entry, jobs=entry.jobs + jobs, lost=entry.lost + jobs)
+            job_count = len(before_image.letters.jobs.ids)
+            self.entries[entry.id] = replace(
+                entry, jobs=entry.jobs + job_count, lost=entry.lost + job_count
+            )
         return True
 
     @staticmethod
@@ -263,77 +270,81 @@ class UndoLog:
         letters = self.letters(state, job_ids)
         return before_image_of(state, letters) if letters else None
 
-    def keep_replayed(self, state: State, before_image: BeforeImage) -> None:
+    def record_replayed(self, state: State, before_image: BeforeImage) -> None:
         """Record the before-images of those dead letters that were actually replayed."""
         rows = state.tables.jobs.rows_of(before_image.letters.jobs.ids)
         if rows:
             before_image = before_image.only({row.id for row in rows})
-            before_image.marks.update((row.id, mark(row)) for row in rows)
+            before_image.marks.update((row.id, job_checksum(row)) for row in rows)
             if not self._drop_if_too_large(state, before_image):
                 self.write("replayed", before_image)
 
-    def write(self, kind: Kind, before_image: BeforeImage, ran: tuple[int, ...] = ()) -> None:
+    def write(
+        self, kind: Kind, before_image: BeforeImage, running_ids: tuple[int, ...] = ()
+    ) -> None:
         ids = before_image.letters.jobs.ids
-        self.write_page(UndoPage(0, 0, kind, len(ids), before_image.encoded(), ran, min(ids)))
+        self.write_page(
+            UndoPage(0, 0, kind, len(ids), before_image.encoded(), running_ids, min(ids))
+        )
 
     def write_page(self, page: UndoPage) -> None:
         """Append a page to the current entry, and evict pages if the log is too large."""
-        entry = self.entries.get(self.writes_to)
+        entry = self.entries.get(self.current_entry_id)
         if entry is None:  # The entry was evicted.
             return
         page = replace(page, undo_id=entry.id, number=entry.pages)
-        counted = 0 if page.kind in APART else page.jobs
-        self.entries[entry.id] = replace(entry, pages=entry.pages + 1, jobs=entry.jobs + counted)
+        job_count = 0 if page.kind in LIST_ONLY_KINDS else page.jobs
+        self.entries[entry.id] = replace(entry, pages=entry.pages + 1, jobs=entry.jobs + job_count)
         self._put(page)
         while self._bytes.total() > BYTES_MAX:
-            most = max(self._bytes, key=lambda tenant: (self._bytes[tenant], tenant))
-            if most == entry.tenant:
+            largest_tenant = max(self._bytes, key=lambda tenant: (self._bytes[tenant], tenant))
+            if largest_tenant == entry.tenant:
                 # Drop the new page: its caller learns of the loss, but others rely on older pages.
-                self._lose(page)
+                self._evict(page)
             else:
-                undo_id = next(i for i in self.pages if self.entries[i].tenant == most)
-                self._lose(next(iter(self.pages[undo_id].values())))
+                undo_id = next(i for i in self.pages if self.entries[i].tenant == largest_tenant)
+                self._evict(next(iter(self.pages[undo_id].values())))
 
     def _put(self, page: UndoPage) -> None:
         self.pages.setdefault(page.undo_id, {})[page.number] = page
         self._bytes[self.entries[page.undo_id].tenant] += page.size
-        self._ran.update(dict.fromkeys(page.ran, page.undo_id))
-        self._undone_by.update((job_id, range(a, b + 1)) for job_id, a, b in page.undos)
+        self._entry_by_stopping_job.update(dict.fromkeys(page.ran, page.undo_id))
+        self._compensations.update((job_id, range(a, b + 1)) for job_id, a, b in page.undos)
 
-    def _lose(self, page: UndoPage) -> None:
+    def _evict(self, page: UndoPage) -> None:
         self.take(page.undo_id, page.number)
         entry = self.entries[page.undo_id]
-        if page.kind not in APART:
+        if page.kind not in LIST_ONLY_KINDS:
             self.entries[entry.id] = replace(entry, lost=entry.lost + page.jobs)
 
-    def follow(self, job_id: int) -> None:
+    def record_follow_up(self, job_id: int) -> None:
         """Record a job that was created because the current operation ended other jobs."""
-        if self.writes_to:
-            self._followed.append(job_id)
+        if self.current_entry_id:
+            self._follow_up_ids.append(job_id)
 
-    def follow_undos(self, function: int, first: int, last: int) -> None:
+    def record_compensations(self, function_id: int, first: int, last: int) -> None:
         """Record the range of jobs that compensate the calls of a cancelled function."""
-        if self.writes_to:
-            self._undos.append((function, first, last))
+        if self.current_entry_id:
+            self._pending_compensations.append((function_id, first, last))
 
-    def undos_of(self, function: int) -> range:
+    def compensation_ids(self, function_id: int) -> range:
         """Return the ids of a function's compensation jobs, or an empty range if unknown."""
-        return self._undone_by.get(function, range(0))
+        return self._compensations.get(function_id, range(0))
 
     def write_for_stopped(self, job_id: int) -> None:
         """Direct further writes to the undo entry that cancelled this running job, so that the
         follow-up jobs created when its attempt stops are recorded there."""
-        self.writes_to = self._ran.get(job_id, 0)
+        self.current_entry_id = self._entry_by_stopping_job.get(job_id, 0)
 
     def close(self) -> None:
         """Finish a command: write its follow-up jobs as a page, and leave the current entry."""
-        if self._followed or self._undos:
-            ids, undos = self._followed, tuple(self._undos)
-            self.write_page(UndoPage(0, 0, "followed", len(ids), _packed(ids), undos=undos))
-            self._followed, self._undos = [], []
-        self.writes_to = 0
+        if self._follow_up_ids or self._pending_compensations:
+            ids, undos = self._follow_up_ids, tuple(self._pending_compensations)
+            self.write_page(UndoPage(0, 0, "followed", len(ids), _pack_ids(ids), undos=undos))
+            self._follow_up_ids, self._pending_compensations = [], []
+        self.current_entry_id = 0
 
-    def open_pages(self, undo_id: int) -> list[UndoPage]:
+    def restorable_pages(self, undo_id: int) -> list[UndoPage]:
         """Return an entry's restorable pages, in the order in which to restore them."""
         pages = self.pages.get(undo_id, {}).values()
         return sorted((page for page in pages if page.kind != "left"), key=lambda page: page.turn)
@@ -362,41 +373,52 @@ class UndoLog:
         if not self._bytes[tenant]:
             del self._bytes[tenant]
         for job_id in page.ran:
-            if self._ran.get(job_id) == undo_id:
-                del self._ran[job_id]
-        for function, first, _ in page.undos:
-            if self.undos_of(function)[:1] == range(first, first + 1):
-                del self._undone_by[function]
+            if self._entry_by_stopping_job.get(job_id) == undo_id:
+                del self._entry_by_stopping_job[job_id]
+        for function_id, first, _ in page.undos:
+            if self.compensation_ids(function_id)[:1] == range(first, first + 1):
+                del self._compensations[function_id]
         return page
 
     def restore(self, page: UndoPage) -> None:
         """Put back a page that was taken but could not be applied."""
         self._put(page)
 
-    def put_back(self, page: UndoPage, before_image: BeforeImage, left: set[int]) -> None:
-        """Put back the part of a page whose jobs, `left`, cannot be restored yet."""
-        ran = tuple(job_id for job_id in page.ran if job_id in left)
-        data, tried = before_image.only(left).encoded(), self.entries[page.undo_id].undone
-        self._put(replace(page, jobs=len(left), data=data, ran=ran, first=min(left), tried=tried))
+    def put_back(self, page: UndoPage, before_image: BeforeImage, deferred_ids: set[int]) -> None:
+        """Put back the part of a page whose jobs, `deferred_ids`, cannot be restored yet."""
+        running_ids = tuple(job_id for job_id in page.ran if job_id in deferred_ids)
+        data, tried = before_image.only(deferred_ids).encoded(), self.entries[page.undo_id].undone
+        self._put(
+            replace(
+                page,
+                jobs=len(deferred_ids),
+                data=data,
+                ran=running_ids,
+                first=min(deferred_ids),
+                tried=tried,
+            )
+        )
 
-    def remove_queues(self, page: UndoPage, prefix: tuple[str, ...], code: int) -> None:
+    def remove_queues(self, page: UndoPage, prefixes: tuple[str, ...], code: int) -> None:
         """Remove the jobs in queues with this prefix from a page. An undo reports them with this
         rejection code."""
         before_image = page.before_image()
         ids = before_image.letters.jobs.ids
-        kept = {
+        kept_ids = {
             e.job.id
             for e in before_image.jobs()
-            if not e.job.spec_row.spec.queue.startswith(prefix)
+            if not e.job.spec_row.spec.queue.startswith(prefixes)
         }
         self.take(page.undo_id, page.number)
-        if kept:
-            data = before_image.without_queues(prefix).encoded()
-            ran = tuple(job_id for job_id in page.ran if job_id in kept)
-            self._put(replace(page, jobs=len(kept), data=data, ran=ran, first=min(kept)))
-        self.count_undone(page.undo_id, 0, len(ids) - len(kept))
+        if kept_ids:
+            data = before_image.without_queues(prefixes).encoded()
+            running_ids = tuple(job_id for job_id in page.ran if job_id in kept_ids)
+            self._put(
+                replace(page, jobs=len(kept_ids), data=data, ran=running_ids, first=min(kept_ids))
+            )
+        self.count_undone(page.undo_id, 0, len(ids) - len(kept_ids))
         self.record_unrestorable(
-            page.undo_id, {job_id: code for job_id in ids if job_id not in kept}
+            page.undo_id, {job_id: code for job_id in ids if job_id not in kept_ids}
         )
 
     def remove_schedule(self, page: UndoPage) -> None:
@@ -410,14 +432,14 @@ class UndoLog:
     def record_unrestorable(self, undo_id: int, codes: dict[int, int]) -> None:
         """Record why these jobs cannot be restored, so that a repeated request reports it too."""
         if codes:
-            data = _packed([*codes]) + bytes(codes.values())
-            self.writes_to = undo_id
+            data = _pack_ids([*codes]) + bytes(codes.values())
+            self.current_entry_id = undo_id
             self.write_page(UndoPage(0, 0, "left", len(codes), data))
-            self.writes_to = 0
+            self.current_entry_id = 0
 
-    def count_undone(self, undo_id: int, count: int, left: int = 0) -> None:
+    def count_undone(self, undo_id: int, count: int, unrestorable: int = 0) -> None:
         entry = self.entries[undo_id]
-        counts = {"undone": entry.undone + count, "left": entry.left + left}
+        counts = {"undone": entry.undone + count, "left": entry.left + unrestorable}
         self.entries[undo_id] = replace(entry, **counts)
 
     def drop(self, undo_id: int) -> None:
@@ -432,7 +454,7 @@ class UndoLog:
             self.drop(undo_id)
 
     def check(self) -> None:
-        assert not (self.writes_to or self._followed or self._undos), (
+        assert not (self.current_entry_id or self._follow_up_ids or self._pending_compensations), (
             "an entry is written to after its command"
         )
         sizes = Counter[str]()

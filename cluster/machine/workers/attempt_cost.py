@@ -51,9 +51,12 @@ class Rate(NamedTuple):
     is_preemptible: bool
     slots: int
 
-    def spent(self, took_ms: int, *, is_wasted: bool = False) -> Spent:
-        took_ms = max(took_ms, 0)  # clocks may have been set back
-        paid, saved = self._share(self.micros, took_ms), self._share(self.saved, took_ms)
+    def spent(self, duration_ms: int, *, is_wasted: bool = False) -> Spent:
+        duration_ms = max(duration_ms, 0)  # clocks may have been set back
+        paid, saved = (
+            self._slot_cost(self.micros, duration_ms),
+            self._slot_cost(self.saved, duration_ms),
+        )
         return Spent(
             paid,
             paid if is_wasted else 0,
@@ -61,8 +64,8 @@ class Rate(NamedTuple):
             saved if self.is_preemptible else 0,
         )
 
-    def _share(self, micros: int, took_ms: int) -> int:
-        return min(micros * PER_MICRO * took_ms // (HOUR_MS * self.slots), PAID_MAX)
+    def _slot_cost(self, micros: int, duration_ms: int) -> int:
+        return min(micros * PER_MICRO * duration_ms // (HOUR_MS * self.slots), PAID_MAX)
 
 
 def rate_of(labels: Mapping[str, str], slots: int) -> Rate | None:

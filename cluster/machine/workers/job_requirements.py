@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from cluster.machine.workers.table import WorkerRow
 
 
-RESOURCE = "resource."  # prefix of the labels that announce resources
-PARTS = 1_000
+RESOURCE_PREFIX = "resource."  # prefix of the labels that announce resources
+AMOUNT_SCALE = 1_000
 WANTS_MAX = limits.WANTS_MAX
 
 _AMOUNT = re.compile(r"(\d{1,9})(?:\.(\d{1,3}))?", re.ASCII)
@@ -59,28 +59,28 @@ def with_release(wants: Wants | None, release: str) -> Wants | None:
     """Return the requirements with the required release replaced. "" removes that requirement."""
     wants = wants or Wants()
     others = {name: value for name, value in wants.requires if name != RELEASE}
-    asked = {**others, RELEASE: release} if release else others
-    changed = replace(wants, requires=tuple(sorted(asked.items())))
+    requires = {**others, RELEASE: release} if release else others
+    changed = replace(wants, requires=tuple(sorted(requires.items())))
     return changed if changed != Wants() else None
 
 
 @lru_cache(maxsize=1_000)
 def amount_of(text: str) -> int:
     """Parse an amount into thousandths. Returns 0 for invalid text."""
-    found = _AMOUNT.fullmatch(text)
-    if found is None:
+    match = _AMOUNT.fullmatch(text)
+    if match is None:
         return 0
-    return min(int(found[1]) * PARTS + int((found[2] or "").ljust(3, "0")), COUNT_MAX)
+    return min(int(match[1]) * AMOUNT_SCALE + int((match[2] or "").ljust(3, "0")), COUNT_MAX)
 
 
 def amount_text(amount: int) -> str:
     """Format an amount in thousandths as a decimal number."""
-    return f"{amount // PARTS}.{amount % PARTS:03d}".rstrip("0").rstrip(".")
+    return f"{amount // AMOUNT_SCALE}.{amount % AMOUNT_SCALE:03d}".rstrip("0").rstrip(".")
 
 
 def offered_amount(labels: Mapping[str, str], resource: str) -> int:
     """Return the amount of a resource that a worker with these labels offers."""
-    return amount_of(labels.get(RESOURCE + resource, ""))
+    return amount_of(labels.get(RESOURCE_PREFIX + resource, ""))
 
 
 def meets_requirements(labels: Mapping[str, str], wants: Wants) -> bool:
@@ -95,7 +95,7 @@ def meets_requirements(labels: Mapping[str, str], wants: Wants) -> bool:
 def covers(more: Amounts, less: Amounts) -> bool:
     """Return whether `more` has at least as much of each resource. Both list the same names in
     order."""
-    return all(most >= least for (_, most), (_, least) in zip(more, less, strict=True))
+    return all(offered >= needed for (_, offered), (_, needed) in zip(more, less, strict=True))
 
 
 def preferences_met(labels: Mapping[str, str], wants: Wants) -> int:
@@ -107,35 +107,35 @@ class ResourceReservations:
     """The resources that running jobs have reserved on each worker."""
 
     def __init__(self) -> None:
-        self._taken: dict[tuple[int, str], int] = {}
+        self._reserved: dict[tuple[int, str], int] = {}
         # Workers on which resources were freed, tracked if the leader sets this. Not replicated.
         self.freed: set[int] | None = None
 
     def reserved_amount(self, worker_id: int, name: str) -> int:
-        return self._taken.get((worker_id, name), 0)
+        return self._reserved.get((worker_id, name), 0)
 
     def reserve(self, worker_id: int, wants: Wants, sign: int) -> None:
         if self.freed is not None and sign < 0 and wants.resources:
             self.freed.add(worker_id)
         for name, amount in wants.resources:
-            place = worker_id, name
-            left = self._taken.get(place, 0) + sign * amount
-            if left:
-                self._taken[place] = left
+            key = worker_id, name
+            reserved = self._reserved.get(key, 0) + sign * amount
+            if reserved:
+                self._reserved[key] = reserved
             else:
-                self._taken.pop(place, None)
+                self._reserved.pop(key, None)
 
     def jobs_that_fit(self, worker_id: int, labels: Mapping[str, str], wants: Wants) -> int:
         """Return how many jobs with these requirements fit into the worker's free resources."""
-        rooms = (
-            (offered_amount(labels, name) - self._taken.get((worker_id, name), 0)) // amount
+        capacities = (
+            (offered_amount(labels, name) - self._reserved.get((worker_id, name), 0)) // amount
             for name, amount in wants.resources
             if amount
         )
-        return max(min(rooms, default=COUNT_MAX), 0)
+        return max(min(capacities, default=COUNT_MAX), 0)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ResourceReservations) and self._taken == other._taken
+        return isinstance(other, ResourceReservations) and self._reserved == other._reserved
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -153,8 +153,8 @@ def reservations_of(held: Iterable[tuple[int, Wants | None]]) -> ResourceReserva
 # Checks whether any registered worker meets a job's requirements, and explains why none does.
 
 NO_RELEASE = "no worker of release "
-NAMED_MAX = 5
-KNOWN_MAX = 20  # cached answers for jobs that differ only in resource amounts
+SAMPLE_VALUES_MAX = 5
+CACHED_ANSWERS_MAX = 20  # cached answers for jobs that differ only in resource amounts
 
 MISSING, FULL, ROOM = range(3)  # ordered: a larger request never gets a higher value
 
@@ -167,87 +167,97 @@ class RequirementChecker:
         self._state = state
         self._queue = queue
         self._name = name
-        self._all: list[WorkerRow] | None = None
-        self._values: dict[str, str] = {}
-        self._most: dict[str, int] = {}
-        self._known: dict[tuple[object, ...], list[tuple[Amounts, int]]] = {}
+        self._cached_workers: list[WorkerRow] | None = None
+        self._label_samples: dict[str, str] = {}
+        self._max_amounts: dict[str, int] = {}
+        self._answers: dict[tuple[object, ...], list[tuple[Amounts, int]]] = {}
 
     def find(self, wants: Wants) -> tuple[str, bool]:
         """Return why no worker can ever meet the requirements ("" if one can), and whether one has
         room now."""
         amounts = wants.resources
         cache_key = wants.requires, wants.avoids, *(name for name, _ in amounts)
-        known = self._known.setdefault(cache_key, [])
-        least = max((found for more, found in known if covers(more, amounts)), default=MISSING)
-        most = min((found for less, found in known if covers(amounts, less)), default=ROOM)
-        if least < most:
-            least = self._check_workers(wants)
-            known[:] = [*known[1 - KNOWN_MAX :], (amounts, least)]
-        return self._missing(wants) if least == MISSING else "", least == ROOM
+        answers = self._answers.setdefault(cache_key, [])
+        lower_bound = max(
+            (answer for more, answer in answers if covers(more, amounts)), default=MISSING
+        )
+        upper_bound = min(
+            (answer for less, answer in answers if covers(amounts, less)), default=ROOM
+        )
+        if lower_bound < upper_bound:
+            lower_bound = self._check_workers(wants)
+            answers[:] = [*answers[1 - CACHED_ANSWERS_MAX :], (amounts, lower_bound)]
+        return self._describe_unmet(wants) if lower_bound == MISSING else "", lower_bound == ROOM
 
     def _check_workers(self, wants: Wants) -> int:
         workers, reservations = self._state.tables.workers, self._state.tables.job_keys.reservations
-        some = workers.labels.with_all(wants.requires)
+        candidate_ids = workers.labels.with_all(wants.requires)
         rows = (
-            self._takers()
-            if some is None
-            else self._serving_workers(workers[each] for each in some)
+            self._eligible_workers()
+            if candidate_ids is None
+            else self._serving_workers(workers[each] for each in candidate_ids)
         )
-        found = MISSING
+        answer = MISSING
         for row in rows:
             if meets_requirements(row.spec.labels, wants):
                 if reservations.jobs_that_fit(row.id, row.spec.labels, wants):
                     return ROOM
-                found = FULL
-        return found
+                answer = FULL
+        return answer
 
-    def _takers(self) -> list[WorkerRow]:
-        if self._all is None:
-            self._all = [*self._serving_workers(self._state.tables.workers.values())]
-        return self._all
+    def _eligible_workers(self) -> list[WorkerRow]:
+        if self._cached_workers is None:
+            self._cached_workers = [*self._serving_workers(self._state.tables.workers.values())]
+        return self._cached_workers
 
     def _serving_workers(self, rows: Iterable[WorkerRow]) -> Iterable[WorkerRow]:
         for row in rows:
             queues = row.spec.queues
-            is_asked = self._queue in queues or "*" in queues
-            if is_asked and not row.draining and self._name in row.spec.tasks:
+            serves_queue = self._queue in queues or "*" in queues
+            if serves_queue and not row.draining and self._name in row.spec.tasks:
                 yield row
 
-    def _missing(self, wants: Wants) -> str:
+    def _describe_unmet(self, wants: Wants) -> str:
         """Describe the first requirement that no worker meets."""
         workers = self._state.tables.workers
         for name, value in wants.requires:
-            known = workers.labels.values(name).get(value, ())
-            if not any(self._serving_workers(workers[each] for each in known)):
-                others = self._sample_values(name)
+            worker_ids = workers.labels.values(name).get(value, ())
+            if not any(self._serving_workers(workers[each] for each in worker_ids)):
+                other_values = self._sample_values(name)
                 if name == RELEASE:
-                    there = f"; the available workers have {others}" if others else ""
-                    return f"{NO_RELEASE}{value} yet{there}"
-                what = (
-                    f"the available workers have {name}={others}"
-                    if others
+                    available = (
+                        f"; the available workers have {other_values}" if other_values else ""
+                    )
+                    return f"{NO_RELEASE}{value} yet{available}"
+                detail = (
+                    f"the available workers have {name}={other_values}"
+                    if other_values
                     else "no available worker has that label"
                 )
-                return f"it requires a worker with {name}={value}, and {what}"
+                return f"it requires a worker with {name}={value}, and {detail}"
         for name, value in wants.avoids:
-            if all(row.spec.labels.get(name) == value for row in self._takers()):
+            if all(row.spec.labels.get(name) == value for row in self._eligible_workers()):
                 return f"it avoids workers with {name}={value}, and there is no other worker"
         for name, amount in wants.resources:
-            most = self._most_of(name)
-            if most < amount:
-                there = f"more than {amount_text(most)}" if most else "any"
-                return f"it needs {amount_text(amount)} {name}, and no worker has {there}"
+            max_amount = self._max_amount(name)
+            if max_amount < amount:
+                available = f"more than {amount_text(max_amount)}" if max_amount else "any"
+                return f"it needs {amount_text(amount)} {name}, and no worker has {available}"
         return "no single worker has all that it needs"
 
     def _sample_values(self, name: str) -> str:
         """List a few of the values that the workers have for this label."""
-        if name not in self._values:
-            values = {v for row in self._takers() if (v := row.spec.labels.get(name)) is not None}
-            self._values[name] = ", ".join(nsmallest(NAMED_MAX, values))
-        return self._values[name]
+        if name not in self._label_samples:
+            values = {
+                v
+                for row in self._eligible_workers()
+                if (v := row.spec.labels.get(name)) is not None
+            }
+            self._label_samples[name] = ", ".join(nsmallest(SAMPLE_VALUES_MAX, values))
+        return self._label_samples[name]
 
-    def _most_of(self, name: str) -> int:
-        if name not in self._most:
-            amounts = (offered_amount(row.spec.labels, name) for row in self._takers())
-            self._most[name] = max(amounts, default=0)
-        return self._most[name]
+    def _max_amount(self, name: str) -> int:
+        if name not in self._max_amounts:
+            amounts = (offered_amount(row.spec.labels, name) for row in self._eligible_workers())
+            self._max_amounts[name] = max(amounts, default=0)
+        return self._max_amounts[name]

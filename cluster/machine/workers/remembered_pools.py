@@ -20,7 +20,7 @@ from cluster.schedule_timing_types import Ms
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
-POOL = "pool"  # the worker label that names its pool
+POOL_LABEL = "pool"  # the worker label that names its pool
 PAST_MAX = 100  # users choose the names, so the longest absent pool is evicted
 PAST_SHARE = 5  # pools that each tenant keeps beyond that limit
 
@@ -31,7 +31,7 @@ def pool_of(spec: WorkerSpec) -> PoolKey:
     """Return the key of a worker's pool: its pool label and its tenant-prefixed queues. Tasks may
     change with each release, so they are included only without a label. Scaling merges keys with
     the same label (`LabelledPools`)."""
-    name = spec.labels.get(POOL, "")
+    name = spec.labels.get(POOL_LABEL, "")
     return name, spec.queues, () if name else spec.tasks
 
 
@@ -63,12 +63,12 @@ class PastPools(Rows[PoolKey, PastPool]):
         if state.level < LEVEL_12:
             del self._rows[next(iter(self._rows))]
             return
-        tenants, of_tenant = state.tables.keys.tenants, dict[str, list[PoolKey]]()
+        tenants, pools_by_tenant = state.tables.keys.tenants, dict[str, list[PoolKey]]()
         for key in self._rows:
             owner = prefix_owner(key[1][0]) if key[1] else ""
-            of_tenant.setdefault(owner if owner in tenants else "", []).append(key)
-        if len(most := max(of_tenant.values(), key=len)) > PAST_SHARE:
-            del self._rows[most[0]]
+            pools_by_tenant.setdefault(owner if owner in tenants else "", []).append(key)
+        if len(largest_group := max(pools_by_tenant.values(), key=len)) > PAST_SHARE:
+            del self._rows[largest_group[0]]
 
     def forget_where(self, is_gone: Callable[[str], bool]) -> None:
         """Forget the pools for whose first queue `is_gone` is true."""
@@ -80,15 +80,15 @@ class PastPools(Rows[PoolKey, PastPool]):
             del self._rows[key]
 
 
-def have_served(state: State, queue: str, name: str) -> bool:
+def is_or_was_served(state: State, queue: str, name: str) -> bool:
     """Return whether a current worker or a remembered pool serves this queue and task."""
-    return state.tables.workers.force.offers(queue, name) or any(
+    return state.tables.workers.totals.offers(queue, name) or any(
         name in spec.tasks and (queue in spec.queues or "*" in spec.queues)
         for spec in (row.spec for row in state.tables[PastPools].rows())
     )
 
 
-def remember(state: State, spec: WorkerSpec) -> None:
+def remember_pool(state: State, spec: WorkerSpec) -> None:
     """Record the pool of a worker that has left."""
     if state.level >= LEVEL_10:
         state.tables[PastPools].put(PastPool(spec, state.now_ms))

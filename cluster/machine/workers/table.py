@@ -97,16 +97,16 @@ class WorkerTotals:
     def remove(self, row: WorkerRow) -> None:
         self._count(row, -1)
 
-    def _count(self, row: WorkerRow, step: int) -> None:
+    def _count(self, row: WorkerRow, delta: int) -> None:
         spec = row.spec
-        self.slots += step * spec.slots
+        self.slots += delta * spec.slots
         if row.draining:
             return
-        self.active += step
+        self.active += delta
         offer = (spec.queues, spec.tasks)
-        left = self._offers.get(offer, 0) + step
-        if left:
-            self._offers[offer] = left
+        count = self._offers.get(offer, 0) + delta
+        if count:
+            self._offers[offer] = count
         else:
             del self._offers[offer]
 
@@ -116,7 +116,7 @@ class WorkerTotals:
             name in tasks and (queue in queues or "*" in queues) for queues, tasks in self._offers
         )
 
-    def takers(self, queue: str, name: str) -> int:
+    def serving_count(self, queue: str, name: str) -> int:
         """Return how many active workers serve this queue and task. An empty string matches any."""
         return sum(
             count
@@ -126,10 +126,10 @@ class WorkerTotals:
 
     def by_queues(self) -> dict[tuple[str, ...], int]:
         """Return the number of active workers for each combination of queues."""
-        found: dict[tuple[str, ...], int] = {}
+        counts: dict[tuple[str, ...], int] = {}
         for (queues, _), count in self._offers.items():
-            found[queues] = found.get(queues, 0) + count
-        return found
+            counts[queues] = counts.get(queues, 0) + count
+        return counts
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, WorkerTotals) and all(
@@ -144,15 +144,15 @@ class WorkerLabels:
 
     def __init__(self, workers: Mapping[int, WorkerRow]) -> None:
         self._workers = workers
-        self._named: dict[str, dict[str, dict[int, None]]] = {}  # name, value, worker
+        self._by_name: dict[str, dict[str, dict[int, None]]] = {}  # name, value, worker
 
     def values(self, name: str) -> Mapping[str, Collection[int]]:
         """Map each value of this label to the ids of the workers that have it."""
-        values = self._named.get(name)
+        values = self._by_name.get(name)
         if values is None:
-            if len(self._named) >= LABEL_NAMES_MAX:
-                del self._named[next(iter(self._named))]
-            values = self._named[name] = {}
+            if len(self._by_name) >= LABEL_NAMES_MAX:
+                del self._by_name[next(iter(self._by_name))]
+            values = self._by_name[name] = {}
             for row in self._workers.values():
                 if (value := row.spec.labels.get(name)) is not None:
                     values.setdefault(value, {})[row.id] = None
@@ -165,12 +165,12 @@ class WorkerLabels:
         return min(sets, key=len, default=None)
 
     def add(self, row: WorkerRow) -> None:
-        for name, values in self._named.items():
+        for name, values in self._by_name.items():
             if (value := row.spec.labels.get(name)) is not None:
                 values.setdefault(value, {})[row.id] = None
 
     def remove(self, row: WorkerRow) -> None:
-        for name, values in self._named.items():
+        for name, values in self._by_name.items():
             if (value := row.spec.labels.get(name)) is not None:
                 del values[value][row.id]
                 if not values[value]:
@@ -178,7 +178,7 @@ class WorkerLabels:
 
     def check(self) -> None:
         rebuilt = WorkerLabels(self._workers)
-        for name, values in self._named.items():
+        for name, values in self._by_name.items():
             assert values == rebuilt.values(name), f"the index of label {name} is wrong"
 
 
@@ -190,25 +190,25 @@ class Workers(dict[int, WorkerRow]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.force = WorkerTotals()
+        self.totals = WorkerTotals()
         self.labels = WorkerLabels(self)
         self.rates: dict[int, Rate] = {}  # prices of the workers that have one
 
     def add(self, row: WorkerRow) -> None:
         self[row.id] = row
-        self._price(row)
-        self.force.add(row)
+        self._update_rate(row)
+        self.totals.add(row)
         self.labels.add(row)
 
     def change(self, row: WorkerRow, spec: WorkerSpec, draining: bool) -> None:
-        self.force.remove(row)
+        self.totals.remove(row)
         self.labels.remove(row)
         row.spec, row.draining = spec, draining
-        self._price(row)
-        self.force.add(row)
+        self._update_rate(row)
+        self.totals.add(row)
         self.labels.add(row)
 
-    def _price(self, row: WorkerRow) -> None:
+    def _update_rate(self, row: WorkerRow) -> None:
         rate = rate_of(row.spec.labels, row.spec.slots)
         if rate is not None:
             self.rates[row.id] = rate
@@ -219,7 +219,7 @@ class Workers(dict[int, WorkerRow]):
         """Remove a worker. Its price stays until its jobs have been charged: see
         `remove_worker`."""
         del self[row.id]
-        self.force.remove(row)
+        self.totals.remove(row)
         self.labels.remove(row)
 
     def rows(self) -> Iterator[WorkerEntry]:
@@ -236,10 +236,10 @@ class Workers(dict[int, WorkerRow]):
             row.registered_ms = shift.correct_past(row.registered_ms)
 
     def check(self) -> None:
-        force = WorkerTotals()
+        totals = WorkerTotals()
         for row in self.values():
-            force.add(row)
-        assert force == self.force, "workers are not counted right"
+            totals.add(row)
+        assert totals == self.totals, "workers are not counted right"
         self.labels.check()
         rates = {row.id: rate_of(row.spec.labels, row.spec.slots) for row in self.values()}
         assert self.rates == {worker_id: rate for worker_id, rate in rates.items() if rate}
@@ -294,7 +294,7 @@ def workers(
     rows = (
         row
         for row in state.tables.workers.values()
-        if row.id > after_id and (queues is None or all(map(queues.have, row.spec.queues)))
+        if row.id > after_id and (queues is None or all(map(queues.includes, row.spec.queues)))
     )
     return [_view(row) for row in islice(rows, limit)]
 
@@ -320,21 +320,21 @@ def worker_count(state: State) -> int:
 
 def active_workers(state: State) -> int:
     """Return the number of workers that are not draining."""
-    return state.tables.workers.force.active
+    return state.tables.workers.totals.active
 
 
 def slots(state: State) -> int:
     """Return the slots of all registered workers."""
-    return state.tables.workers.force.slots
+    return state.tables.workers.totals.slots
 
 
 def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = state.tables.workers.get(command.worker_id)
-    shown = None if row is None else {"name": row.spec.name, "draining": row.draining}
-    return f"worker w{command.worker_id}", shown
+    fields = None if row is None else {"name": row.spec.name, "draining": row.draining}
+    return f"worker w{command.worker_id}", fields
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     state.tables[PastPools].forget_tenant(tenant)
     yield
 
@@ -347,7 +347,7 @@ RESOURCE_TYPE = ResourceType(
     commands=(RegisterWorker, UpdateWorker),
     audited={DrainWorker: "drain", RemoveWorker: "remove"},
     reducers=("jobs.ending.worker_gone",),
-    forget=_forget,
+    forget=_forget_tenant,
     audit_view=_audit_view,
     refusals={
         Rejected.UNKNOWN_WORKER: ("unknown_worker", "no worker has this id"),

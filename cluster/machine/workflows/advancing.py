@@ -16,11 +16,14 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import forget_dead
 from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     JobEnd,
-    as_data,
     encode_outcome,
+    escape_for_payload,
     outcome_json,
 )
-from cluster.machine.jobs.links.dependencies_and_callbacks import create_later, follow
+from cluster.machine.jobs.links.dependencies_and_callbacks import (
+    create_follow_ups,
+    start_outcome_callback,
+)
 from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     RETRY_VETOES,
     Watcher,
@@ -33,16 +36,16 @@ from cluster.machine.schedules.run_outcome_tracking import workflow_ended, workf
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import ITEM, StepPlan
 from cluster.machine.workflows.compensation import (
+    count_end_in_range,
     create_undo,
     keep_for_undo,
-    leave_run,
-    tagged,
     undo_ended,
     undo_items,
+    with_workflow_tags,
 )
 from cluster.machine.workflows.step_ending import (
     REASON_CHARACTERS_MAX,
-    TOO_LATE,
+    TIMEOUT_REASON,
     end_nested_workflow,
     end_step,
     is_outcome_read,
@@ -61,33 +64,34 @@ from cluster.machine.workflows.step_readiness import (
     step_verdict,
 )
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
-from cluster.machine.workflows.unique_keys import hold_key, leave_key
+from cluster.machine.workflows.unique_keys import hold_key, start_key_ttl
 from cluster.machine.workflows.wait_steps import arm_pause_deadline, begin_waiting
 from cluster.machine.workflows.which_failures_are_handled import (
     NOT_NEEDED,
     failures,
     has_begun_without,
-    is_idle,
+    is_unneeded_wait,
 )
 
 UNBOUNDED = 1 << 62
 # Limits the payloads of steps that start together, as each gets a copy of its inputs.
-GIVEN_BYTES_MAX = 64 << 20
-OPEN_MAX = 10_000  # unfinished jobs per map step
-CREATED_AT_ONCE = 1_000  # Jobs are created in bulk so that they are stored in blocks.
+START_PAYLOAD_BYTES_MAX = 64 << 20
+UNFINISHED_ITEMS_MAX = 10_000  # unfinished jobs per map step
+CREATE_BATCH_SIZE = 1_000  # Jobs are created in bulk so that they are stored in blocks.
 ERRORS_KEPT = 10
 
 COMPLETED, FAILED = lifecycle.COMPLETED, lifecycle.FAILED
 
 
 def advance(
-    state: State, flow: Workflow, effects: Effects, moved: int | None = None
+    state: State, flow: Workflow, effects: Effects, changed_step: int | None = None
 ) -> Steps[None]:
     """Start the steps that are ready, skip those that can never start, and end a finished workflow.
 
-    If only one step has changed, pass it as `moved`, so that only its dependents are evaluated.
+    If only one step has changed, pass it as `changed_step`, so that only its dependents are
+    evaluated.
     """
-    yield from _advance(state, flow, effects, moved)
+    yield from _advance(state, flow, effects, changed_step)
     if flow.rerun_limit and flow.state != RUNNING:
         yield from start_queued_reruns(state, flow.schedule_id, effects)
 
@@ -104,135 +108,152 @@ def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Ste
             return
         flow = min(due, key=lambda each: (each.logical.nominal_ms if each.logical else 0, each.id))
         flow.paused_ms = 0
-        leave_queue(state, flow)
-        for place, step in enumerate(flow.steps):  # A dead letter may have been retried meanwhile.
-            if step.state == RUNNING and flow.plans[place].is_group:
-                yield from create_items(state, flow, place, effects)
+        dequeue_rerun(state, flow)
+        for step_index, step in enumerate(
+            flow.steps
+        ):  # A dead letter may have been retried meanwhile.
+            if step.state == RUNNING and flow.plans[step_index].is_group:
+                yield from create_items(state, flow, step_index, effects)
         yield from _advance(state, flow, effects, None)
 
 
-def leave_queue(state: State, flow: Workflow) -> None:
+def dequeue_rerun(state: State, flow: Workflow) -> None:
     """Take a workflow rerun out of its schedule's queue of reruns, if it is queued, and start its
     timeout."""
     if flow.is_queued:
         flow.is_queued = False
-        start_clock(state, flow)
+        start_timeout(state, flow)
 
 
-def _advance(state: State, flow: Workflow, effects: Effects, moved: int | None) -> Steps[None]:
-    room = GIVEN_BYTES_MAX if state.level >= LEVEL_7 else UNBOUNDED
+def _advance(
+    state: State, flow: Workflow, effects: Effects, changed_step: int | None
+) -> Steps[None]:
+    byte_budget = START_PAYLOAD_BYTES_MAX if state.level >= LEVEL_7 else UNBOUNDED
     graph = state.tables.workflows.graphs[flow.id]
-    if moved is None or flow.unjudged or flow.cancelled is not None or state.level < LEVEL_7:
+    if changed_step is None or flow.unjudged or flow.cancelled is not None or state.level < LEVEL_7:
         flow.unjudged = False
-        for place in range(len(flow.steps)):
-            room -= yield from _advance_step(state, flow, place, room, effects)
+        for step_index in range(len(flow.steps)):
+            byte_budget -= yield from _advance_step(state, flow, step_index, byte_budget, effects)
     else:
-        room -= yield from _follow(state, flow, moved, room, effects)
+        byte_budget -= yield from _advance_dependents(
+            state, flow, changed_step, byte_budget, effects
+        )
     may_skip = state.level >= LEVEL_9
     while may_skip and graph.waits:
         may_skip, needed = False, set[int]()
-        for place in graph.waits:
-            if is_idle(state.level, flow, graph, place, needed):
-                end_step(state, flow, place, lifecycle.SKIPPED, NOT_NEEDED)
-                room -= yield from _follow(state, flow, place, room, effects)
+        for step_index in graph.waits:
+            if is_unneeded_wait(state.level, flow, graph, step_index, needed):
+                end_step(state, flow, step_index, lifecycle.SKIPPED, NOT_NEEDED)
+                byte_budget -= yield from _advance_dependents(
+                    state, flow, step_index, byte_budget, effects
+                )
                 # That may have ended an included workflow, against which an earlier wait raced.
                 may_skip = state.level >= LEVEL_12
-    _close(state, flow, effects)
+    _end_if_finished(state, flow, effects)
 
 
-def _follow(state: State, flow: Workflow, moved: int, room: int, effects: Effects) -> Steps[int]:
+def _advance_dependents(
+    state: State, flow: Workflow, changed_step: int, byte_budget: int, effects: Effects
+) -> Steps[int]:
     """Evaluate the dependents of a changed step. Return the payload bytes of the started steps."""
-    followers, given = state.tables.workflows.graphs[flow.id].followers, 0
-    concerned = [*followers[moved]]  # sorted, and therefore a valid heap
-    while concerned:
-        place = heappop(concerned)
-        if flow.steps[place].state != WAITING:
+    followers, payload_bytes = state.tables.workflows.graphs[flow.id].followers, 0
+    pending = [*followers[changed_step]]  # sorted, and therefore a valid heap
+    while pending:
+        step_index = heappop(pending)
+        if flow.steps[step_index].state != WAITING:
             continue
-        given += yield from _advance_step(state, flow, place, room - given, effects)
-        if flow.steps[place].is_over:
-            for later in followers[place]:
-                heappush(concerned, later)
-    return given
+        payload_bytes += yield from _advance_step(
+            state, flow, step_index, byte_budget - payload_bytes, effects
+        )
+        if flow.steps[step_index].is_over:
+            for dependent in followers[step_index]:
+                heappush(pending, dependent)
+    return payload_bytes
 
 
 def _advance_step(
-    state: State, flow: Workflow, place: int, room: int, effects: Effects
+    state: State, flow: Workflow, step_index: int, byte_budget: int, effects: Effects
 ) -> Steps[int]:
     """Start, skip, fail or cancel a step if its state calls for it. Return the payload bytes of its
-    new jobs. `room` is the remaining byte budget."""
-    plan, step = flow.plans[place], flow.steps[place]
-    is_late = state.level >= LEVEL_9 and _is_too_late(flow, plan, state.now_ms)
+    new jobs. `byte_budget` is the remaining byte budget."""
+    plan, step = flow.plans[step_index], flow.steps[step_index]
+    is_late = state.level >= LEVEL_9 and _deadline_forbids(flow, plan, state.now_ms)
     if step.state == RUNNING and (flow.cancelled is not None or is_late):
         if plan.is_group:
             if not step.open:  # The workflow was paused.
-                _end_group(state, flow, place)
+                _end_map_step(state, flow, step_index)
         elif plan.wait is not None and flow.cancelled is not None:
-            end_step(state, flow, place, lifecycle.CANCELLED, flow.cancelled)
+            end_step(state, flow, step_index, lifecycle.CANCELLED, flow.cancelled)
     if step.state != WAITING:
         return 0
     if flow.cancelled is not None:
-        end_step(state, flow, place, lifecycle.CANCELLED, flow.cancelled)
+        end_step(state, flow, step_index, lifecycle.CANCELLED, flow.cancelled)
         return 0
     try:
         if state.level >= LEVEL_9:
             graph = state.tables.workflows.graphs[flow.id]
-            verdict, cause = judge_with_nesting(state.level, flow, graph, place)
+            verdict, cause = judge_with_nesting(state.level, flow, graph, step_index)
         else:
             verdict, cause = step_verdict(flow, plan)
     except StepError as error:
-        end_step(state, flow, place, FAILED, str(error))
+        end_step(state, flow, step_index, FAILED, str(error))
         return 0
     if verdict is Verdict.SKIP:
-        end_step(state, flow, place, lifecycle.SKIPPED, cause)
+        end_step(state, flow, step_index, lifecycle.SKIPPED, cause)
     elif verdict is Verdict.START and is_late:
-        end_step(state, flow, place, FAILED, TOO_LATE)
-    elif verdict is Verdict.START and not (flow.paused_ms or state.tables.stopping.are_of(flow.id)):
-        return (yield from _start(state, flow, place, room, effects))
+        end_step(state, flow, step_index, FAILED, TIMEOUT_REASON)
+    elif verdict is Verdict.START and not (
+        flow.paused_ms or state.tables.stopping.has_workflow(flow.id)
+    ):
+        return (yield from _start_step(state, flow, step_index, byte_budget, effects))
     return 0
 
 
 # -- steps ---------------------------------------------------------------------------------------
 
 
-def _start(state: State, flow: Workflow, place: int, room: int, effects: Effects) -> Steps[int]:
-    """Start a step and return the payload bytes of its jobs. `room` is the remaining budget."""
+def _start_step(
+    state: State, flow: Workflow, step_index: int, byte_budget: int, effects: Effects
+) -> Steps[int]:
+    """Start a step and return the payload bytes of its jobs. `byte_budget` is the remaining
+    budget."""
     yield
-    plan, step = flow.plans[place], Step(RUNNING, started_ms=state.now_ms)
-    flow.steps[place] = step
+    plan, step = flow.plans[step_index], Step(RUNNING, started_ms=state.now_ms)
+    flow.steps[step_index] = step
     if plan.wait is not None:
-        begin_waiting(state, flow, place)
+        begin_waiting(state, flow, step_index)
         return 0
     try:
-        if room <= 0:
-            detail = f"the steps that begin with it are given over {GIVEN_BYTES_MAX} bytes"
+        if byte_budget <= 0:
+            detail = f"the steps that begin with it are given over {START_PAYLOAD_BYTES_MAX} bytes"
             raise StepError(f"{detail}: return references to large results")
         if plan.is_group:
-            size = yield from prepare_map_items(state.level, flow, place)
-            yield from create_items(state, flow, place, effects)
+            size = yield from prepare_map_items(state.level, flow, step_index)
+            yield from create_items(state, flow, step_index, effects)
             if not step.total:
-                _end_group(state, flow, place)
+                _end_map_step(state, flow, step_index)
             return size
         payload = payload_of(state.level, flow, plan)
         if state.level >= LEVEL_7:
             check_nesting_depth(plan, [payload])
         if plan.is_whole:
-            end_nested_workflow(state, flow, place, payload)
+            end_nested_workflow(state, flow, step_index, payload)
             return len(payload)
     except StepError as error:
-        end_step(state, flow, place, FAILED, str(error))
+        end_step(state, flow, step_index, FAILED, str(error))
         return 0
-    (step.job_id,) = _create(state, flow, plan, [payload], effects)
-    state.tables.watched.add(step.job_id, Watcher(WORKFLOWS, flow.id, place))
+    (step.job_id,) = _create_jobs(state, flow, plan, [payload], effects)
+    state.tables.watched.add(step.job_id, Watcher(WORKFLOWS, flow.id, step_index))
     return len(payload)
 
 
-def start_clock(state: State, flow: Workflow) -> None:
+def start_timeout(state: State, flow: Workflow) -> None:
     """Set the workflow's deadline to its full timeout from now."""
     flow.deadline_ms = state.now_ms + flow.timeout_ms if flow.timeout_ms else 0
     arm_pause_deadline(state, flow)
 
 
-def _is_too_late(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
+def _deadline_forbids(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
     """Return whether the workflow's deadline forbids this step. Failure handlers may still
     start."""
     return flow.is_late(now_ms) and all(edge.on == "success" for edge in plan.after)
@@ -240,55 +261,55 @@ def _is_too_late(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
 
 def _deadline_ms(state: State, flow: Workflow, plan: StepPlan) -> int:
     """Return the deadline for the jobs of a step, or 0 for none."""
-    own_ms = state.now_ms + plan.total_timeout_ms if plan.total_timeout_ms else 0
-    if flow.is_late(state.now_ms) and not _is_too_late(flow, plan, state.now_ms):
-        return own_ms
-    return min(own_ms or flow.deadline_ms, flow.deadline_ms or own_ms)
+    step_deadline_ms = state.now_ms + plan.total_timeout_ms if plan.total_timeout_ms else 0
+    if flow.is_late(state.now_ms) and not _deadline_forbids(flow, plan, state.now_ms):
+        return step_deadline_ms
+    return min(step_deadline_ms or flow.deadline_ms, flow.deadline_ms or step_deadline_ms)
 
 
-def _create(
+def _create_jobs(
     state: State, flow: Workflow, plan: StepPlan, payloads: list[bytes], effects: Effects
 ) -> range:
-    now_ms, wait_ms = state.now_ms, plan.queue_timeout_ms
+    now_ms, queue_timeout_ms = state.now_ms, plan.queue_timeout_ms
     group = JobGroup(
-        tagged(plan.spec, flow, plan),
+        with_workflow_tags(plan.spec, flow, plan),
         payloads,
-        expires_at_ms=now_ms + wait_ms if wait_ms else 0,
+        expires_at_ms=now_ms + queue_timeout_ms if queue_timeout_ms else 0,
         deadline_ms=_deadline_ms(state, flow, plan),
     )
-    return create_later(state, group, plan.needs, effects, flow.logical)
+    return create_follow_ups(state, group, plan.needs, effects, flow.logical)
 
 
 @on_end(WORKFLOWS)
 def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> Steps[None]:
-    flow, place, job = state.tables.workflows.by_id[watcher.id], watcher.place, finished.job
+    flow, step_index, job = state.tables.workflows.by_id[watcher.id], watcher.place, finished.job
     if job.state != FAILED:  # A dead letter can be retried, so it stays watched.
         state.tables.watched.drop(job.id, watcher)
-    ended_plan = flow.plans[place] if place >= 0 else flow.plans[~place].undo
+    ended_plan = flow.plans[step_index] if step_index >= 0 else flow.plans[~step_index].undo
     if ended_plan is not None and (ended_plan.on_success or ended_plan.on_failure):
-        follow(state, ended_plan, finished, effects)
-    if place < 0:
-        if flow.plans[~place].is_group:
-            undo_ended(state, flow, ~place, job, effects)
+        start_outcome_callback(state, ended_plan, finished, effects)
+    if step_index < 0:
+        if flow.plans[~step_index].is_group:
+            undo_ended(state, flow, ~step_index, job, effects)
         else:
-            flow.steps[~place].undo = job.state
-        _close(state, flow, effects)
+            flow.steps[~step_index].undo = job.state
+        _end_if_finished(state, flow, effects)
         if flow.rerun_limit and flow.state != RUNNING:
             yield from start_queued_reruns(state, flow.schedule_id, effects)
         return
     if flow.undoes:
         return  # The job was retried after its workflow was undone.
-    step = flow.steps[place]
-    if flow.plans[place].is_group:
-        yield from _item_ended(state, flow, place, finished, effects)
-        if step.state == RUNNING and step.completed not in flow.plans[place].awaited_counts:
+    step = flow.steps[step_index]
+    if flow.plans[step_index].is_group:
+        yield from _item_ended(state, flow, step_index, finished, effects)
+        if step.state == RUNNING and step.completed not in flow.plans[step_index].awaited_counts:
             return
     elif job.id == step.job_id:
-        if is_outcome_read(state, flow, place):
+        if is_outcome_read(state, flow, step_index):
             step.outcome = outcome_json(finished)
         reason = "" if job.state == COMPLETED else _error_of(flow, finished)
-        end_step(state, flow, place, job.state, reason)
-    yield from advance(state, flow, effects, place)
+        end_step(state, flow, step_index, job.state, reason)
+    yield from advance(state, flow, effects, step_index)
 
 
 def _error_of(flow: Workflow, finished: Finished) -> str:
@@ -298,129 +319,135 @@ def _error_of(flow: Workflow, finished: Finished) -> str:
         and extra is not None
         and extra.deadline_ms == flow.deadline_ms
     ):
-        return TOO_LATE
+        return TIMEOUT_REASON
     return f"{kind}: {message}" if kind and message and kind != "cancelled" else message or kind
 
 
 # -- a step for each item ------------------------------------------------------------------------
 
 
-def create_items(state: State, flow: Workflow, place: int, effects: Effects) -> Steps[None]:
+def create_items(state: State, flow: Workflow, step_index: int, effects: Effects) -> Steps[None]:
     """Create jobs for a map step's next items, up to its parallelism limit. With a high limit, wait
     until a whole batch fits."""
-    plan, step, watched = flow.plans[place], flow.steps[place], state.tables.watched
-    if flow.paused_ms or state.tables.stopping.are_of(flow.id):
+    plan, step, watched = flow.plans[step_index], flow.steps[step_index], state.tables.watched
+    if flow.paused_ms or state.tables.stopping.has_workflow(flow.id):
         return
-    if state.level >= LEVEL_9 and _is_too_late(flow, plan, state.now_ms):
+    if state.level >= LEVEL_9 and _deadline_forbids(flow, plan, state.now_ms):
         return
-    limit = min(plan.max_parallel or OPEN_MAX, OPEN_MAX)
+    limit = min(plan.max_parallel or UNFINISHED_ITEMS_MAX, UNFINISHED_ITEMS_MAX)
     while step.unstarted_items:
-        count = min(limit - step.open, step.unstarted_items, CREATED_AT_ONCE)
-        if count < min(step.unstarted_items, CREATED_AT_ONCE, max(limit // 10, 1)):
+        count = min(limit - step.open, step.unstarted_items, CREATE_BATCH_SIZE)
+        if count < min(step.unstarted_items, CREATE_BATCH_SIZE, max(limit // 10, 1)):
             return
-        payloads = take_payloads(state.level, flow, place, count)
-        ids = _create(state, flow, plan, payloads, effects)
-        watched.add_run(ids[0], count, Watcher(WORKFLOWS, flow.id, place))
+        payloads = take_payloads(state.level, flow, step_index, count)
+        ids = _create_jobs(state, flow, plan, payloads, effects)
+        watched.add_run(ids[0], count, Watcher(WORKFLOWS, flow.id, step_index))
         step.runs[ids[0]] = (count, count)
         step.open += count
         yield
 
 
 def _item_ended(
-    state: State, flow: Workflow, place: int, finished: Finished, effects: Effects
+    state: State, flow: Workflow, step_index: int, finished: Finished, effects: Effects
 ) -> Steps[None]:
-    step, job, watched = flow.steps[place], finished.job, state.tables.watched
+    step, job, watched = flow.steps[step_index], finished.job, state.tables.watched
     if job.id not in step.bad:
-        leave_run(state, step.runs, job.id)
+        count_end_in_range(state, step.runs, job.id)
     step.open -= 1
     if job.state == COMPLETED:
         step.bad.pop(job.id, None)
         step.completed += 1
-        keep_for_undo(flow.plans[place], step, finished)
+        keep_for_undo(flow.plans[step_index], step, finished)
     else:
         step.bad[job.id] = b"" if job.state == FAILED else job.payload
         if job.state == FAILED:
-            watched.add(job.id, Watcher(WORKFLOWS, flow.id, place))
+            watched.add(job.id, Watcher(WORKFLOWS, flow.id, step_index))
         if len(step.errors) < ERRORS_KEPT:
             step.errors.append((job.id, _error_of(flow, finished)[:REASON_CHARACTERS_MAX]))
-    is_last = flow.cancelled is not None or (
-        state.level >= LEVEL_9 and _is_too_late(flow, flow.plans[place], state.now_ms)
+    is_stopping = flow.cancelled is not None or (
+        state.level >= LEVEL_9 and _deadline_forbids(flow, flow.plans[step_index], state.now_ms)
     )
-    if not is_last:
-        yield from create_items(state, flow, place, effects)
-    if not step.open and (is_last or not step.unstarted_items):
-        _end_group(state, flow, place)
+    if not is_stopping:
+        yield from create_items(state, flow, step_index, effects)
+    if not step.open and (is_stopping or not step.unstarted_items):
+        _end_map_step(state, flow, step_index)
 
 
-def _end_group(state: State, flow: Workflow, place: int) -> None:
-    step = flow.steps[place]
+def _end_map_step(state: State, flow: Workflow, step_index: int) -> None:
+    step = flow.steps[step_index]
     failed = step.total - step.completed
-    after, reason = COMPLETED, ""
+    state_after, reason = COMPLETED, ""
     if flow.cancelled is not None and failed:
-        after, reason = lifecycle.CANCELLED, flow.cancelled
+        state_after, reason = lifecycle.CANCELLED, flow.cancelled
     elif failed:
-        after = FAILED
+        state_after = FAILED
         reason = f"{failed} of {step.total} items failed"
         if step.errors:
             reason += f", the first by {step.errors[0][1]}"
         elif step.unstarted_items:
-            reason = TOO_LATE
-    if is_outcome_read(state, flow, place):
-        output = items_output(state.level, flow, place, failed)
-        name, status = flow.plans[place].id, lifecycle.STATUS[after]
+            reason = TIMEOUT_REASON
+    if is_outcome_read(state, flow, step_index):
+        output = items_output(state.level, flow, step_index, failed)
+        name, status = flow.plans[step_index].id, lifecycle.STATUS[state_after]
         step.outcome = encode_outcome(JobEnd("", name, status, 0, None, reason or None, output))
-    end_step(state, flow, place, after, reason)
+    end_step(state, flow, step_index, state_after, reason)
 
 
 # -- the end, and the way back -------------------------------------------------------------------
 
 
-def _close(state: State, flow: Workflow, effects: Effects) -> None:
+def _end_if_finished(state: State, flow: Workflow, effects: Effects) -> None:
     if flow.state != RUNNING or not all(step.is_over for step in reversed(flow.steps)):
         return
-    after = COMPLETED
+    state_after = COMPLETED
     if flow.cancelled is not None:
-        after = lifecycle.CANCELLED
+        state_after = lifecycle.CANCELLED
     elif failures(state, flow):
-        after = FAILED
-    if after != COMPLETED and _is_undoing(state, flow, effects):
+        state_after = FAILED
+    if state_after != COMPLETED and _advance_compensation(state, flow, effects):
         return
-    flow.state, flow.ended_ms, flow.paused_ms = after, max(state.now_ms, 1), 0
+    flow.state, flow.ended_ms, flow.paused_ms = state_after, max(state.now_ms, 1), 0
     flow.is_queued = False
-    leave_key(state, flow)
+    start_key_ttl(state, flow)
     state.tables.workflows.end(flow)
     effects.others_ended.append(flow.id)
     if flow.schedule_id:
         workflow_ended(state, flow, effects)
 
 
-def _is_undoing(state: State, flow: Workflow, effects: Effects) -> bool:
+def _advance_compensation(state: State, flow: Workflow, effects: Effects) -> bool:
     """Start undoing the latest completed step that is not undone yet. Return whether the workflow
     is still undoing."""
     if any(step.undo == RUNNING for step in flow.steps):
         return True
-    has_all = state.level < LEVEL_9  # Older levels also undo map steps without items.
-    done = [
-        (step.order, place)
-        for place, step in enumerate(flow.steps)
-        if (step.done or (step.state == COMPLETED and (has_all or not flow.plans[place].is_group)))
+    undoes_empty_maps = state.level < LEVEL_9  # Older levels also undo map steps without items.
+    undoable = [
+        (step.order, step_index)
+        for step_index, step in enumerate(flow.steps)
+        if (
+            step.done
+            or (
+                step.state == COMPLETED
+                and (undoes_empty_maps or not flow.plans[step_index].is_group)
+            )
+        )
         and step.undo == WAITING
-        and flow.plans[place].undo is not None
+        and flow.plans[step_index].undo is not None
     ]
-    if not done:
+    if not undoable:
         return False
     flow.undoes = True
-    if state.tables.stopping.are_of(flow.id):
+    if state.tables.stopping.has_workflow(flow.id):
         return True  # Attempts that still run may use what would be undone.
-    _, place = max(done)
-    plan, step = flow.plans[place], flow.steps[place]
+    _, step_index = max(undoable)
+    plan, step = flow.plans[step_index], flow.steps[step_index]
     if plan.is_group:
         step.undo = COMPLETED
-        undo_items(state, flow, place, effects)
-        return _is_undoing(state, flow, effects)
+        undo_items(state, flow, step_index, effects)
+        return _advance_compensation(state, flow, effects)
     (step.undo_id,) = create_undo(state, flow, plan, [step.outcome], effects)
     step.undo = RUNNING
-    state.tables.watched.add(step.undo_id, Watcher(WORKFLOWS, flow.id, ~place))
+    state.tables.watched.add(step.undo_id, Watcher(WORKFLOWS, flow.id, ~step_index))
     return True
 
 
@@ -434,35 +461,37 @@ RETRY_VETOES[WORKFLOWS] = _was_undone
 
 
 @on_revival(WORKFLOWS)
-def job_revived(state: State, watcher: Watcher, job_id: int) -> None:
+def dead_letter_retried(state: State, watcher: Watcher, job_id: int) -> None:
     """Reopen a step whose dead letter was retried, so that its dependents wait for it again."""
-    flow, place = state.tables.workflows.by_id[watcher.id], watcher.place
-    if place < 0:
-        flow.steps[~place].undo = RUNNING
-        flow.steps[~place].undo_open += flow.plans[~place].is_group
+    flow, step_index = state.tables.workflows.by_id[watcher.id], watcher.place
+    if step_index < 0:
+        flow.steps[~step_index].undo = RUNNING
+        flow.steps[~step_index].undo_open += flow.plans[~step_index].is_group
     elif flow.undoes:
         return
     else:
-        step = flow.steps[place]
-        if flow.plans[place].is_group:
+        step = flow.steps[step_index]
+        if flow.plans[step_index].is_group:
             step.open += 1
             step.errors = [error for error in step.errors if error[0] != job_id]
         if step.state != RUNNING:
             step.state, step.reason, step.ended_ms = RUNNING, "", 0
-            _reset_dependents(state, flow, place)
+            _reset_dependents(state, flow, step_index)
     reopen(state, flow)
 
 
-def _reset_dependents(state: State, flow: Workflow, first: int) -> None:
+def _reset_dependents(state: State, flow: Workflow, changed_step: int) -> None:
     """Reset the finished steps that depend on this one, so that they wait again."""
-    again = {first}
-    for place, plan in enumerate(flow.plans):
-        if not flow.steps[place].is_over or not any(edge.step in again for edge in plan.after):
+    reset_steps = {changed_step}
+    for step_index, plan in enumerate(flow.plans):
+        if not flow.steps[step_index].is_over or not any(
+            edge.step in reset_steps for edge in plan.after
+        ):
             continue
-        if state.level >= LEVEL_9 and has_begun_without(flow, place, again):
+        if state.level >= LEVEL_9 and has_begun_without(flow, step_index, reset_steps):
             continue
-        reset_step(state, flow, place)
-        again.add(place)
+        reset_step(state, flow, step_index)
+        reset_steps.add(step_index)
         flow.unjudged = True
     if state.level >= LEVEL_9:
         reset_skipped_waits(state, flow)
@@ -470,27 +499,27 @@ def _reset_dependents(state: State, flow: Workflow, first: int) -> None:
 
 def reset_skipped_waits(state: State, flow: Workflow) -> None:
     """Reset the skipped wait steps, because after a retry they may be needed again."""
-    for place in state.tables.workflows.graphs[flow.id].waits:
-        if flow.steps[place].state == lifecycle.SKIPPED and not flow.steps[place].marked:
-            reset_step(state, flow, place)
+    for step_index in state.tables.workflows.graphs[flow.id].waits:
+        if flow.steps[step_index].state == lifecycle.SKIPPED and not flow.steps[step_index].marked:
+            reset_step(state, flow, step_index)
             flow.unjudged = True
 
 
-def reset_step(state: State, flow: Workflow, place: int) -> None:
+def reset_step(state: State, flow: Workflow, step_index: int) -> None:
     """Reset a step to waiting, and remove its failed jobs from the dead letters."""
-    for job_id in state.tables.workflows.leave_jobs(flow, place):
+    for job_id in state.tables.workflows.unwatch_jobs(flow, step_index):
         forget_dead(state, job_id)
-    if place in state.tables.workflows.graphs[flow.id].lists:
-        copy_unread_items(state.level, flow, place)
-    if flow.steps[place].started_ms and state.level >= LEVEL_12:
-        flow.reruns[place] = flow.reruns.get(place, 0) + 1
-    flow.steps[place] = Step()
+    if step_index in state.tables.workflows.graphs[flow.id].lists:
+        copy_unread_items(state.level, flow, step_index)
+    if flow.steps[step_index].started_ms and state.level >= LEVEL_12:
+        flow.reruns[step_index] = flow.reruns.get(step_index, 0) + 1
+    flow.steps[step_index] = Step()
 
 
 def reopen(state: State, flow: Workflow) -> None:
     """Mark a workflow as running. If it had ended or timed out, its timeout starts again."""
     if flow.state != RUNNING or flow.is_late(state.now_ms):
-        start_clock(state, flow)
+        start_timeout(state, flow)
     if flow.state != RUNNING:
         flow.rerun_limit, flow.was_reopened = 0, False
     state.tables.workflows.reopen(flow)
@@ -509,7 +538,7 @@ def dead_letter_purged(state: State, watcher: Watcher, job_id: int, payload: byt
         flow.steps[~watcher.place].undo_bad.pop(job_id, None)
     elif job_id in flow.steps[watcher.place].bad:
         flow.steps[watcher.place].bad[job_id] = payload
-        state.tables.workflows.weigh(flow)
+        state.tables.workflows.update_size(flow)
     state.tables.watched.drop(job_id, watcher)
 
 
@@ -522,21 +551,24 @@ def dead_letter_purged(state: State, watcher: Watcher, job_id: int, payload: byt
 
 ITEMS_BYTES_MAX = 64 << 20
 READ_AT_ONCE = 1_000
-OUTPUT = b'"output":'  # the key in an outcome; inside a JSON string its quotes would be escaped
-BETWEEN = b", \t\r\n"  # the characters that can separate two items
-USUAL = (b",", b", ")  # common separators; other lists are several times slower to index
+OUTPUT_KEY = b'"output":'  # the key in an outcome; inside a JSON string its quotes would be escaped
+SEPARATOR_CHARACTERS = b", \t\r\n"  # the characters that can separate two items
+COMMON_SEPARATORS = (
+    b",",
+    b", ",
+)  # common separators; other lists are several times slower to index
 
 _decode = msgspec.json.Decoder(list[Raw]).decode
 
 
-def prepare_map_items(level: int, flow: Workflow, place: int) -> Steps[int]:
+def prepare_map_items(level: int, flow: Workflow, step_index: int) -> Steps[int]:
     """Prepare the items of a map step that starts, and return the total bytes of their payloads.
     Raises StepError."""
-    plan, step = flow.plans[place], flow.steps[place]
+    plan, step = flow.plans[step_index], flow.steps[step_index]
     items = items_of(level, flow, plan)
     if level < LEVEL_7:
         payloads = payloads_of(level, flow, plan, list(map(bytes, items)))
-        size = _checked(sum(map(len, payloads)))
+        size = _checked_size(sum(map(len, payloads)))
         step.items, step.total = payloads[::-1], len(payloads)
         return size
     yield
@@ -545,20 +577,20 @@ def prepare_map_items(level: int, flow: Workflow, place: int) -> Steps[int]:
     if len(parts) > 2 and items:
         payload_parts(plan, inputs, bytes(max(items, key=len)))  # Checks the largest payload.
     frame = tuple(map(b"".join, parts)) if items else ()
-    around = len(items) * sum(map(len, frame))
-    size = _checked(around + (len(frame) - 1) * sum(map(len, items)))
+    frame_bytes = len(items) * sum(map(len, frame))
+    size = _checked_size(frame_bytes + (len(frame) - 1) * sum(map(len, items)))
     for start in range(0, len(items), READ_AT_ONCE):
         yield
-        some = items[start : start + READ_AT_ONCE]
-        check_nesting_depth(plan, (bytes(item).join(frame) for item in some))
+        chunk = items[start : start + READ_AT_ONCE]
+        check_nesting_depth(plan, (bytes(item).join(frame) for item in chunk))
     step.total = len(items)
     if items:
         step.unread, step.frame = len(items), frame
-        step.cuts = (yield from _cuts(flow, plan, items))[::-1]
+        step.cuts = (yield from _chunk_offsets(flow, plan, items))[::-1]
     return size
 
 
-def _checked(size: int) -> int:
+def _checked_size(size: int) -> int:
     if size > ITEMS_BYTES_MAX:
         raise StepError(f"its items have {size} bytes; {ITEMS_BYTES_MAX} are allowed")
     return size
@@ -566,7 +598,11 @@ def _checked(size: int) -> int:
 
 def _constant_parts(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes]]:
     """Return the constant parts of the payload, before, between and after the uses of the item."""
-    ends = [-1, *(at for at, place in enumerate(plan.inputs) if place == ITEM), len(plan.inputs)]
+    ends = [
+        -1,
+        *(at for at, step_index in enumerate(plan.inputs) if step_index == ITEM),
+        len(plan.inputs),
+    ]
     parts = [
         replace(plan, texts=plan.texts[before + 1 : at + 1], inputs=plan.inputs[before + 1 : at])
         for before, at in pairwise(ends)
@@ -574,60 +610,60 @@ def _constant_parts(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes
     return [payload_parts(part, inputs) for part in parts]
 
 
-def _text(flow: Workflow, plan: StepPlan) -> bytes:
+def _items_json(flow: Workflow, plan: StepPlan) -> bytes:
     """Return the JSON text that contains a map step's items: its literal list, or the outcome of
     the step that it maps over."""
     return plan.items if plan.each is None else flow.steps[plan.each].outcome
 
 
-def _cuts(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Steps[list[int]]:
+def _chunk_offsets(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Steps[list[int]]:
     """Return the byte offsets that divide a map step's JSON list into chunks of READ_AT_ONCE items:
     the start of the list, and the end of each chunk."""
-    text = _text(flow, plan)
-    at = text.index(b"[", 0 if plan.each is None else text.index(OUTPUT)) + 1
-    cuts = [at]
-    usual = next((b for b in USUAL if text.startswith(b.join(items), at)), None)
+    text = _items_json(flow, plan)
+    offset = text.index(b"[", 0 if plan.each is None else text.index(OUTPUT_KEY)) + 1
+    offsets = [offset]
+    separator = next((b for b in COMMON_SEPARATORS if text.startswith(b.join(items), offset)), None)
     for start in range(0, len(items), READ_AT_ONCE):
         yield
-        some = items[start : start + READ_AT_ONCE]
-        if usual is not None:
-            at += sum(map(len, some)) + (len(some) - (not start)) * len(usual)
+        chunk = items[start : start + READ_AT_ONCE]
+        if separator is not None:
+            offset += sum(map(len, chunk)) + (len(chunk) - (not start)) * len(separator)
         else:
-            for item in some:
-                at = text.index(item, at) + len(item)
-        cuts.append(at)
-    return cuts
+            for item in chunk:
+                offset = text.index(item, offset) + len(item)
+        offsets.append(offset)
+    return offsets
 
 
-def take_payloads(level: int, flow: Workflow, place: int, count: int) -> list[bytes]:
+def take_payloads(level: int, flow: Workflow, step_index: int, count: int) -> list[bytes]:
     """Remove the next `count` items from the step and return their payloads."""
-    step = flow.steps[place]
+    step = flow.steps[step_index]
     while len(step.items) < count and step.unread:
-        _read(level, flow, place)
+        _decode_next_chunk(level, flow, step_index)
     payloads = step.items[: -count - 1 : -1]
     del step.items[-count:]
     return payloads
 
 
-def _read(level: int, flow: Workflow, place: int) -> None:
+def _decode_next_chunk(level: int, flow: Workflow, step_index: int) -> None:
     """Decode the next chunk of items, and queue their payloads after the existing ones."""
-    plan, step = flow.plans[place], flow.steps[place]
-    text = _text(flow, plan)[step.cuts.pop() : step.cuts[-1]].strip(BETWEEN)
-    items = _decode(b"[%b]" % (text if plan.each is None else as_data(level, text)))
+    plan, step = flow.plans[step_index], flow.steps[step_index]
+    text = _items_json(flow, plan)[step.cuts.pop() : step.cuts[-1]].strip(SEPARATOR_CHARACTERS)
+    items = _decode(b"[%b]" % (text if plan.each is None else escape_for_payload(level, text)))
     step.items = [bytes(item).join(step.frame) for item in reversed(items)] + step.items
     step.unread -= len(items)
     if not step.unread:
         step.frame, step.cuts = (), []
 
 
-def copy_unread_items(level: int, flow: Workflow, place: int, *, of_all: bool = False) -> None:
+def copy_unread_items(level: int, flow: Workflow, step_index: int, *, of_all: bool = False) -> None:
     """Copy the unread items out of a step's output before that output is discarded. Unless `of_all`
     is set, map steps that have ended and depend on the step are left out, because they restart."""
-    for later, plan in enumerate(flow.plans):
-        step = flow.steps[later]
-        if plan.each != place:
+    for dependent, plan in enumerate(flow.plans):
+        step = flow.steps[dependent]
+        if plan.each != step_index:
             continue
-        if not of_all and step.is_over and any(e.step == place for e in plan.after):
+        if not of_all and step.is_over and any(e.step == step_index for e in plan.after):
             continue
         while step.unread:
-            _read(level, flow, later)
+            _decode_next_chunk(level, flow, dependent)

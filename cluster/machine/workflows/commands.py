@@ -16,7 +16,7 @@ from quorate.wire.schedule_logical_time import LogicalTime
 ITEM = -1  # in `StepPlan.inputs`: the current item of a map step
 
 
-def outcome_of(step: int) -> int:
+def outcome_ref(step: int) -> int:
     """Return the negative number in `StepPlan.inputs` that refers to a step's whole outcome, such
     as its status and error. The plain step index refers only to its output."""
     return -2 - step
@@ -94,7 +94,9 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     def sources(self) -> list[int]:
         """Return the indexes of the steps whose outcomes this step reads."""
         input_steps = [
-            place if place >= 0 else -2 - place for place in self.inputs if place != ITEM
+            input_ref if input_ref >= 0 else -2 - input_ref
+            for input_ref in self.inputs
+            if input_ref != ITEM
         ]
         input_steps += [edge.step for edge in self.after if edge.when is not None]
         return input_steps if self.each is None else [*input_steps, self.each]
@@ -117,11 +119,11 @@ class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
     key_ttl_ms: Ms = 0  # from level 9 on
 
     def __post_init__(self) -> None:
-        for place, step in enumerate(self.steps):
-            named = [edge.step for edge in step.after]
+        for step_index, step in enumerate(self.steps):
+            referenced = [edge.step for edge in step.after]
             if step.inputs or step.each is not None:
-                named += step.sources()
-            if named and not 0 <= min(named) <= max(named) < place:
+                referenced += step.sources()
+            if referenced and not 0 <= min(referenced) <= max(referenced) < step_index:
                 raise ValueError(
                     "the log command is malformed: a workflow step depends on a step that does "
                     "not come before it"

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
-from cluster.machine.jobs.links.compensation_queue_choice import with_queue
+from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import create_callbacks
 from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher
 from cluster.machine.shared_value_types import JobSpec
@@ -18,13 +18,15 @@ from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
 
 OUTPUTS_BYTES_MAX = 64 << 20  # outcomes kept for the undo of one map step
-UNDONE_AT_ONCE = 1_000
+UNDO_BATCH_SIZE = 1_000
 
 
-def tagged(spec: JobSpec, flow: Workflow, plan: StepPlan) -> JobSpec:
+def with_workflow_tags(spec: JobSpec, flow: Workflow, plan: StepPlan) -> JobSpec:
     """Return the spec with the tags by which the jobs of a workflow or step can be listed."""
-    own = dict.fromkeys((f"workflow:{flow.id}", tag_of(flow, plan), results_tag(flow, plan)))
-    return replace(spec, tags=(*spec.tags, *own))
+    workflow_tags = dict.fromkeys(
+        (f"workflow:{flow.id}", tag_of(flow, plan), results_tag(flow, plan))
+    )
+    return replace(spec, tags=(*spec.tags, *workflow_tags))
 
 
 def tag_of(flow: Workflow, plan: StepPlan) -> str:
@@ -35,19 +37,19 @@ def tag_of(flow: Workflow, plan: StepPlan) -> str:
 def results_tag(flow: Workflow, plan: StepPlan) -> str:
     """Return the tag that only the current jobs of a map step carry. After a rerun it is numbered,
     so that later steps do not read the results of the earlier run as well."""
-    for place, count in flow.reruns.items() if plan.is_group else ():
-        if flow.plans[place].id == plan.id:
+    for step_index, count in flow.reruns.items() if plan.is_group else ():
+        if flow.plans[step_index].id == plan.id:
             return f"{tag_of(flow, plan)}/{count + 1}"
     return tag_of(flow, plan)
 
 
-def leave_run(state: State, runs: dict[int, tuple[int, int]], job_id: int) -> None:
-    """Count the end of a job in `runs`, a map step's id ranges of jobs that were created together.
-    Stop watching the range when all its jobs have ended."""
+def count_end_in_range(state: State, id_ranges: dict[int, tuple[int, int]], job_id: int) -> None:
+    """Count the end of a job in `id_ranges`, a map step's id ranges of jobs that were created
+    together. Stop watching the range when all its jobs have ended."""
     first = state.tables.watched.run_of(job_id)
-    count, left = runs.pop(first)
-    if left > 1:
-        runs[first] = (count, left - 1)
+    count, unfinished = id_ranges.pop(first)
+    if unfinished > 1:
+        id_ranges[first] = (count, unfinished - 1)
     else:
         state.tables.watched.drop_run(first)
 
@@ -68,40 +70,40 @@ def create_undo(
 ) -> range:
     """Create one undo job for each of these outcomes of a step."""
     assert plan.undo is not None
-    undo = with_queue(state, plan.undo, plan.spec.queue)
-    undo = replace(undo, spec=tagged(undo.spec, flow, plan))
+    undo = with_compensation_queue(state, plan.undo, plan.spec.queue)
+    undo = replace(undo, spec=with_workflow_tags(undo.spec, flow, plan))
     return create_callbacks(state, undo, outcomes, effects, flow.logical)
 
 
-def undo_items(state: State, flow: Workflow, place: int, effects: Effects) -> None:
+def undo_items(state: State, flow: Workflow, step_index: int, effects: Effects) -> None:
     """Create the next batch of compensation jobs for a map step's completed items, if any are
     left."""
-    step = flow.steps[place]
-    done = step.done[: -UNDONE_AT_ONCE - 1 : -1]
-    if not done:
+    step = flow.steps[step_index]
+    outcomes = step.done[: -UNDO_BATCH_SIZE - 1 : -1]
+    if not outcomes:
         return
-    del step.done[-len(done) :]
-    ids = create_undo(state, flow, flow.plans[place], done, effects)
-    watcher = Watcher(WORKFLOWS, flow.id, ~place)
+    del step.done[-len(outcomes) :]
+    ids = create_undo(state, flow, flow.plans[step_index], outcomes, effects)
+    watcher = Watcher(WORKFLOWS, flow.id, ~step_index)
     state.tables.watched.add_run(ids[0], len(ids), watcher)
     step.undo_runs[ids[0]] = (len(ids), len(ids))
     step.undo_open += len(ids)
     step.undo = RUNNING
 
 
-def undo_ended(state: State, flow: Workflow, place: int, job: Job, effects: Effects) -> None:
-    step = flow.steps[place]
+def undo_ended(state: State, flow: Workflow, step_index: int, job: Job, effects: Effects) -> None:
+    step = flow.steps[step_index]
     if job.id not in step.undo_bad:
-        leave_run(state, step.undo_runs, job.id)
+        count_end_in_range(state, step.undo_runs, job.id)
     step.undo_open -= 1
     if job.state == lifecycle.COMPLETED:
         step.undo_bad.pop(job.id, None)
     else:
         step.undo_bad[job.id] = b""
         if job.state == lifecycle.FAILED:
-            state.tables.watched.add(job.id, Watcher(WORKFLOWS, flow.id, ~place))
+            state.tables.watched.add(job.id, Watcher(WORKFLOWS, flow.id, ~step_index))
     if step.undo_open:
         return
-    undo_items(state, flow, place, effects)
+    undo_items(state, flow, step_index, effects)
     if not step.undo_open:
         step.undo = lifecycle.FAILED if step.undo_bad else lifecycle.COMPLETED

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from cluster.machine.workflows.commands import StepPlan
 
-NOBODY = -1
+NO_STEP = -1
 
 
 class Graph(Struct, frozen=True, gc=False):
@@ -18,7 +18,7 @@ class Graph(Struct, frozen=True, gc=False):
     * `outcome_needed`: the steps whose outcome a later step or an undo reads.
     * `lists`: the steps whose output a map step iterates over.
     * `waits`: the steps that wait for an event or a time.
-    * `owners`: for each step, the step that stands for its nested workflow, or NOBODY. That step
+    * `owners`: for each step, the step that stands for its nested workflow, or NO_STEP. That step
       comes after the nested steps.
     * `entries`: for a nested step, the first step of each enclosing workflow. If one of these is
       skipped, its whole workflow is skipped.
@@ -34,19 +34,19 @@ class Graph(Struct, frozen=True, gc=False):
 
 def graph_of(plans: Sequence[StepPlan]) -> Graph:
     followers: list[list[int]] = [[] for _ in plans]
-    outcomes_read = [place for place, plan in enumerate(plans) if plan.undo is not None]
-    owners = [NOBODY] * len(plans)
-    for place, plan in enumerate(plans):
+    outcomes_read = [step_index for step_index, plan in enumerate(plans) if plan.undo is not None]
+    owners = [NO_STEP] * len(plans)
+    for step_index, plan in enumerate(plans):
         for step in dict.fromkeys(edge.step for edge in plan.after):
-            followers[step].append(place)
+            followers[step].append(step_index)
             if plan.is_whole:
-                owners[step] = place
+                owners[step] = step_index
         outcomes_read += plan.sources()
     return Graph(
         tuple(map(tuple, followers)),
         frozenset(outcomes_read),
         frozenset(plan.each for plan in plans if plan.each is not None),
-        tuple(place for place, plan in enumerate(plans) if plan.wait is not None),
+        tuple(step_index for step_index, plan in enumerate(plans) if plan.wait is not None),
         tuple(owners),
         _entries(plans, owners),
     )
@@ -55,19 +55,21 @@ def graph_of(plans: Sequence[StepPlan]) -> Graph:
 def _entries(plans: Sequence[StepPlan], owners: Sequence[int]) -> dict[int, tuple[int, ...]]:
     """Map each nested step to the first step of every nested workflow that encloses it. All first
     steps of a nested workflow have the same dependencies, so one of them represents the rest."""
-    first: dict[int, int] = {}  # by the step that stands for the workflow
-    found: dict[int, tuple[int, ...]] = {}
-    around: dict[int, tuple[int, ...]] = {}  # enclosing workflows, the outermost first
-    for place in reversed(range(len(plans))):  # owners before their nested steps
-        owner = owners[place]
-        if owner != NOBODY:
-            around[place] = (*around.get(owner, ()), owner)
-    for place, sub_workflows in around.items():
-        before = [around.get(edge.step, ()) for edge in plans[place].after]
-        for sub_workflow in set(sub_workflows).difference(*before):
-            first[sub_workflow] = min(first.get(sub_workflow, place), place)
-    for place, sub_workflows in around.items():
-        entries = tuple(e for sub_workflow in sub_workflows if (e := first[sub_workflow]) != place)
+    first_steps: dict[int, int] = {}  # by the step that stands for the workflow
+    entries_by_step: dict[int, tuple[int, ...]] = {}
+    enclosing: dict[int, tuple[int, ...]] = {}  # enclosing workflows, the outermost first
+    for step_index in reversed(range(len(plans))):  # owners before their nested steps
+        owner = owners[step_index]
+        if owner != NO_STEP:
+            enclosing[step_index] = (*enclosing.get(owner, ()), owner)
+    for step_index, sub_workflows in enclosing.items():
+        dependency_scopes = [enclosing.get(edge.step, ()) for edge in plans[step_index].after]
+        for sub_workflow in set(sub_workflows).difference(*dependency_scopes):
+            first_steps[sub_workflow] = min(first_steps.get(sub_workflow, step_index), step_index)
+    for step_index, sub_workflows in enclosing.items():
+        entries = tuple(
+            e for sub_workflow in sub_workflows if (e := first_steps[sub_workflow]) != step_index
+        )
         if entries:
-            found[place] = entries
-    return found
+            entries_by_step[step_index] = entries
+    return entries_by_step

@@ -16,53 +16,55 @@ from cluster.machine.published_event_table import PREFIX as EVENT
 from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance
-from cluster.machine.workflows.step_ending import complete
+from cluster.machine.workflows.step_ending import complete_step
 from cluster.machine.workflows.submit_pause_cancel_retry import end_pause
 from cluster.machine.workflows.table import AWAITED, PAUSE, RUNNING
 from cluster.machine.workflows.wait_steps import end_timed_out_wait
 from cluster.schedule_timing_types import key_bucket
 
-DELIVERED_AT_ONCE = 500
-LATE_MS = 3_000  # A timer this late indicates an outage, during which no event could be sent.
-LAST_CHANCE_MS = 60_000  # extra time for an event to arrive after an outage
+DELIVERIES_PER_YIELD = 500
+OUTAGE_THRESHOLD_MS = (
+    3_000  # A timer this late indicates an outage, during which no event could be sent.
+)
+OUTAGE_GRACE_MS = 60_000  # extra time for an event to arrive after an outage
 # Prefix of an event's idempotency key. The bare key is used for the jobs that the event's rules
 # create. Users' keys are printable, so they cannot collide with this prefix.
-RECEIPT = "\x1devent "
+RECEIPT_PREFIX = "\x1devent "
 
 
 @reduces(SendEvent)
 def send_event(state: State, command: SendEvent, effects: Effects) -> Steps[Result]:
     if command.ttl_ms or state.level < LEVEL_10:
-        refused = yield from _make_room(state, command.name, len(command.payload))
-        if refused is not None:
-            return refused
+        rejection = yield from _make_room(state, command.name, len(command.payload))
+        if rejection is not None:
+            return rejection
     return (yield from _deliver(state, command, effects))
 
 
 @reduces(PublishEvent)
 def publish_event(state: State, command: PublishEvent, effects: Effects) -> Steps[Result]:
     key = command.request_key
-    if key and (answered := answered_before(state, key, command.fingerprint)) is not None:
-        return answered
+    if key and (earlier_result := stored_result(state, key, command.fingerprint)) is not None:
+        return earlier_result
     result = yield from (_deliver if command.job_ids else send_event)(state, command, effects)
     if key and isinstance(result, Delivered):
         expires_ms = max(state.now_ms + command.request_ttl_ms, 1)
-        state.tables.requests[RECEIPT + key] = KeyRecord(
+        state.tables.requests[RECEIPT_PREFIX + key] = KeyRecord(
             command.fingerprint,
             result.expires_ms,
             result.count,
             command.job_ids or None,
             expires_ms,
         )
-        state.timers.expire_key(REQUEST + RECEIPT + key, expires_ms)
+        state.timers.expire_key(REQUEST + RECEIPT_PREFIX + key, expires_ms)
     return result
 
 
-def answered_before(state: State, key: str, fingerprint: int) -> DeliveredBefore | Rejected | None:
+def stored_result(state: State, key: str, fingerprint: int) -> DeliveredBefore | Rejected | None:
     """Return the stored result for this idempotency key, a rejection if the key was used for a
     different request, or None. In the stored receipt, `first` holds the event's expiry time."""
     requests = state.tables.requests
-    receipt = requests.get(RECEIPT + key)
+    receipt = requests.get(RECEIPT_PREFIX + key)
     if any(each and each.fingerprint != fingerprint for each in (receipt, requests.get(key))):
         return Rejected.KEY_MISMATCH
     if receipt is None:
@@ -94,63 +96,63 @@ def _make_room(state: State, name: str, payload_bytes: int) -> Steps[Rejected | 
 def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result]:
     events, name = state.tables.events, command.name
     row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms)
-    waiting, is_taken = _receivers(state, name)
-    if is_taken:
+    waiting, is_consumed = _receivers(state, name)
+    if is_consumed:
         events.drop(name)
     elif command.ttl_ms:
         events.put(row)
         state.timers.expire_key(EVENT + name, row.expires_ms)
-    for count, (workflow_id, place) in enumerate(waiting, 1):
-        if count % DELIVERED_AT_ONCE == 0:
+    for count, (workflow_id, step_index) in enumerate(waiting, 1):
+        if count % DELIVERIES_PER_YIELD == 0:
             yield
         flow = state.tables.workflows.by_id.get(workflow_id)
-        if flow is None or flow.steps[place].state != RUNNING:
+        if flow is None or flow.steps[step_index].state != RUNNING:
             continue  # An earlier delivery in this loop has ended the step.
-        complete(state, flow, place, command.payload)
-        yield from advance(state, flow, effects, place)
-    kept = row
-    if is_taken and state.level >= LEVEL_12 and not retention.is_asked_for(state, name):
+        complete_step(state, flow, step_index, command.payload)
+        yield from advance(state, flow, effects, step_index)
+    retained_event = row
+    if is_consumed and state.level >= LEVEL_12 and not retention.is_topic_awaited(state, name):
         # `Events` does not limit consumed events, so they must not fill the backlogs for their ttl
         # unless functions want them, too. They are still kept while there is room.
-        kept = replace(row, expires_ms=state.now_ms)
-    delivered = yield from deliver_event(state, kept, command.ttl_ms, effects)
+        retained_event = replace(row, expires_ms=state.now_ms)
+    delivered = yield from deliver_event(state, retained_event, command.ttl_ms, effects)
     return Delivered(len(waiting) + delivered, row.expires_ms)
 
 
 def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
     """Return the steps that an event reaches, and whether one of them consumes it. Among the
     consuming steps, only the one that has waited longest gets the event."""
-    by_id, reached, takers = state.tables.workflows.by_id, [], []
-    for workflow_id, place in state.tables.workflows.waiting_for(name):
+    by_id, receivers, consumers = state.tables.workflows.by_id, [], []
+    for workflow_id, step_index in state.tables.workflows.waiting_for(name):
         flow = by_id[workflow_id]
-        wait = flow.plans[place].wait
+        wait = flow.plans[step_index].wait
         if wait is not None and wait.takes:
-            takers.append((flow.steps[place].started_ms, workflow_id, place))
+            consumers.append((flow.steps[step_index].started_ms, workflow_id, step_index))
         else:
-            reached.append((workflow_id, place))
-    if takers:
-        reached.append(min(takers)[1:])
-    return reached, bool(takers)
+            receivers.append((workflow_id, step_index))
+    if consumers:
+        receivers.append(min(consumers)[1:])
+    return receivers, bool(consumers)
 
 
 def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Steps[None]:
     """End a step's wait or a workflow's pause, unless the timer is out of date. This is a timer
     handler."""
-    workflow_id, place = map(int, key.split("/"))
+    workflow_id, step_index = map(int, key.split("/"))
     flow = state.tables.workflows.by_id.get(workflow_id)
-    if place == PAUSE:
+    if step_index == PAUSE:
         if flow is not None and state.level >= LEVEL_9:
             yield from end_pause(state, flow, effects)
         return
-    wait = flow.plans[place].wait if flow is not None else None
+    wait = flow.plans[step_index].wait if flow is not None else None
     if flow is None or wait is None:
         return
-    step = flow.steps[place]
+    step = flow.steps[step_index]
     if step.state != RUNNING or key_bucket(step.due_ms) != due_ms:
         return
-    if wait.event and state.now_ms - step.due_ms > LATE_MS:
-        step.due_ms = state.now_ms + LAST_CHANCE_MS
+    if wait.event and state.now_ms - step.due_ms > OUTAGE_THRESHOLD_MS:
+        step.due_ms = state.now_ms + OUTAGE_GRACE_MS
         state.timers.expire_key(AWAITED + key, step.due_ms)
         return
-    end_timed_out_wait(state, flow, place)
-    yield from advance(state, flow, effects, place)
+    end_timed_out_wait(state, flow, step_index)
+    yield from advance(state, flow, effects, step_index)

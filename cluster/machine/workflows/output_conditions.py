@@ -18,9 +18,9 @@ _ORDER: dict[str, Callable[[Any, Any], bool]] = {
     "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
 }  # fmt: skip
 json = msgspec.json.Encoder().encode
-_PLACE = re.compile("[0-9]{1,9}")
-STORED = "$stored"  # the key of a reference to a large output in external storage
-UNSEEN = "unseen: "  # before a condition on something inside of one
+_ARRAY_INDEX = re.compile("[0-9]{1,9}")
+STORED_KEY = "$stored"  # the key of a reference to a large output in external storage
+UNEVALUABLE_PREFIX = "unseen: "  # before a condition on something inside of one
 
 
 class Condition(Struct, array_like=True, frozen=True, gc=False):
@@ -35,39 +35,39 @@ class Condition(Struct, array_like=True, frozen=True, gc=False):
         return f"{self.pointer} {self.comparison} {json(self.value).decode()}".lstrip()
 
 
-def unmet(conditions: list[Condition], output: bytes) -> list[str]:
+def unmet_conditions(conditions: list[Condition], output: bytes) -> list[str]:
     """Return the distinct conditions that this output does not meet.
 
     They are returned as strings, because as values 1 and true would be equal. An output that cannot
     be decoded meets no condition. A condition on an externally stored output cannot be evaluated,
-    and gets the prefix UNSEEN.
+    and gets the prefix UNEVALUABLE_PREFIX.
     """
-    named = {str(each): each for each in conditions}
+    by_text = {str(condition): condition for condition in conditions}
     try:
-        found = msgspec.json.decode(output) if named else None
+        decoded = msgspec.json.decode(output) if by_text else None
     except (msgspec.DecodeError, RecursionError):
-        return list(named)
+        return list(by_text)
     failed = []
-    for text, each in named.items():
-        place = value_at(found, each.pointer)
-        if _is_stored(place):
-            failed.append(UNSEEN + text)
-        elif not _holds(each, place):
+    for text, condition in by_text.items():
+        value = value_at(decoded, condition.pointer)
+        if _is_stored(value):
+            failed.append(UNEVALUABLE_PREFIX + text)
+        elif not _holds(condition, value):
             failed.append(text)
     return failed
 
 
 def _is_stored(value: Any) -> bool:
     """Return whether the value is a reference to an externally stored output."""
-    return isinstance(value, dict) and STORED in value
+    return isinstance(value, dict) and STORED_KEY in value
 
 
-def _holds(condition: Condition, found: Any) -> bool:
-    kind, value = _kind(found), condition.value
-    is_same_type = kind == _kind(value)
+def _holds(condition: Condition, actual: Any) -> bool:
+    kind, expected = _comparison_type(actual), condition.value
+    is_same_type = kind == _comparison_type(expected)
     if condition.comparison in ("==", "!="):
-        return (is_same_type and found == value) == (condition.comparison == "==")
-    return is_same_type and kind in (str, float) and _ORDER[condition.comparison](found, value)
+        return (is_same_type and actual == expected) == (condition.comparison == "==")
+    return is_same_type and kind in (str, float) and _ORDER[condition.comparison](actual, expected)
 
 
 def value_at(value: Any, pointer: str) -> Any:
@@ -79,13 +79,13 @@ def value_at(value: Any, pointer: str) -> Any:
         name = part.replace("~1", "/").replace("~0", "~")
         if isinstance(value, dict):
             value = value.get(name)
-        elif isinstance(value, list) and _PLACE.fullmatch(name) and int(name) < len(value):
+        elif isinstance(value, list) and _ARRAY_INDEX.fullmatch(name) and int(name) < len(value):
             value = value[int(name)]
         else:
             return None
     return value
 
 
-def _kind(value: Any) -> type:
+def _comparison_type(value: Any) -> type:
     """Return the type for comparisons: int and float are one type, and bool is another."""
     return float if type(value) is int else type(value)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_7, LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import full_text
+from cluster.machine.base.tenant_table_shares import table_full_message
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.workflows.commands import (
@@ -33,33 +33,33 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     if isinstance(command, RerunSteps):
         return _audit_rerun(state, command)
     row = state.tables.workflows.by_id.get(command.workflow_id)
-    shown = None if row is None else {"name": row.name, "status": lifecycle.STATUS[row.state]}
-    if row is not None and shown is not None and isinstance(command, MarkStep):
+    fields = None if row is None else {"name": row.name, "status": lifecycle.STATUS[row.state]}
+    if row is not None and fields is not None and isinstance(command, MarkStep):
         for plan, step in zip(row.plans, row.steps, strict=True):
             if plan.id == command.step:
                 status = "waiting" if step.state == WAITING else lifecycle.STATUS[step.state]
-                shown |= {"step": plan.id, "step_status": status}
-    return f"workflow {command.workflow_id}", shown
+                fields |= {"step": plan.id, "step_status": status}
+    return f"workflow {command.workflow_id}", fields
 
 
 def _audit_rerun(state: State, command: RerunSteps) -> tuple[str, Any]:
     ids, by_id = command.workflow_ids, state.tables.workflows.by_id
     statuses = Counter(lifecycle.STATUS[by_id[i].state] for i in ids if i in by_id)
-    shown = {
+    fields = {
         "workflows": dict(statuses),
         "steps": command.steps or "all",
         "downstream": command.downstream,
         "only_failed": command.only_failed,
     }
     more = f" and {len(ids) - AUDITED_IDS_MAX} more" if len(ids) > AUDITED_IDS_MAX else ""
-    return f"workflow {', '.join(map(str, ids[:AUDITED_IDS_MAX]))}{more}", shown
+    return f"workflow {', '.join(map(str, ids[:AUDITED_IDS_MAX]))}{more}", fields
 
 
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a tenant's finished workflows. It has no running ones by now."""
     table = state.tables.workflows
-    for workflow_id in table.ended_in(f"{tenant}.") if state.level >= LEVEL_7 else ():
-        table.forget(workflow_id)
+    for flow in table.ended_in(f"{tenant}.") if state.level >= LEVEL_7 else ():
+        table.forget(flow)
         yield
 
 
@@ -81,11 +81,11 @@ RESOURCE_TYPE = ResourceType(
         "workflows.rerun_and_mark_steps",
     ),
     audit_view=_audit_view,
-    forget=_forget,
+    forget=_forget_tenant,
     refusals={
         Rejected.FULL: (
             "conflict",
-            full_text(
+            table_full_message(
                 "running workflows",
                 WORKFLOWS_MAX,
                 WORKFLOWS_SHARE,

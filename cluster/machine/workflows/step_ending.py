@@ -8,61 +8,67 @@ from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
 from cluster.machine.state import State
-from cluster.machine.workflows.output_conditions import unmet
+from cluster.machine.workflows.output_conditions import unmet_conditions
 from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import Workflow
-from cluster.machine.workflows.which_failures_are_handled import BAD, unhandled
+from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, unhandled_failures
 
 REASON_CHARACTERS_MAX = 500
 
-TOO_LATE = "the workflow took longer than its timeout"
+TIMEOUT_REASON = "the workflow took longer than its timeout"
 NULL = msgspec.Raw(b"null")
 
 
-def end_step(state: State, flow: Workflow, place: int, after: int, reason: str) -> None:
-    step = flow.steps[place]
-    if flow.plans[place].wait is not None:
-        state.tables.workflows.waits_no_more(flow, place)
-    step.state, step.reason, step.ended_ms = after, reason[:REASON_CHARACTERS_MAX], state.now_ms
-    if after == lifecycle.COMPLETED or step.done:
+def end_step(state: State, flow: Workflow, step_index: int, state_after: int, reason: str) -> None:
+    step = flow.steps[step_index]
+    if flow.plans[step_index].wait is not None:
+        state.tables.workflows.stop_awaiting(flow, step_index)
+    step.state, step.reason, step.ended_ms = (
+        state_after,
+        reason[:REASON_CHARACTERS_MAX],
+        state.now_ms,
+    )
+    if state_after == lifecycle.COMPLETED or step.done:
         flow.completions += 1
         step.order = flow.completions
-    if not step.outcome and is_outcome_read(state, flow, place):
-        job_end = JobEnd("", flow.plans[place].id, lifecycle.STATUS[after], 0, None, reason, NULL)
+    if not step.outcome and is_outcome_read(state, flow, step_index):
+        job_end = JobEnd(
+            "", flow.plans[step_index].id, lifecycle.STATUS[state_after], 0, None, reason, NULL
+        )
         step.outcome = encode_outcome(job_end)
     conditions = [
         edge.when
-        for later in state.tables.workflows.graphs[flow.id].followers[place]
-        for edge in flow.plans[later].after
-        if edge.when is not None and edge.step == place
+        for dependent in state.tables.workflows.graphs[flow.id].followers[step_index]
+        for edge in flow.plans[dependent].after
+        if edge.when is not None and edge.step == step_index
     ]
     if conditions:
-        step.unmet = unmet(conditions, output_of(step))
+        step.unmet = unmet_conditions(conditions, output_of(step))
 
 
-def is_outcome_read(state: State, flow: Workflow, place: int) -> bool:
+def is_outcome_read(state: State, flow: Workflow, step_index: int) -> bool:
     """Return whether a later step or an undo reads this step's outcome."""
-    return place in state.tables.workflows.graphs[flow.id].outcome_needed
+    return step_index in state.tables.workflows.graphs[flow.id].outcome_needed
 
 
-def end_nested_workflow(state: State, flow: Workflow, place: int, payload: bytes) -> None:
+def end_nested_workflow(state: State, flow: Workflow, step_index: int, payload: bytes) -> None:
     """End the step that stands for a nested workflow, according to how the nested steps ended."""
-    ends = [edge.step for edge in flow.plans[place].after]
-    bad = [step for step in ends if flow.steps[step].state in BAD]
-    if bad and state.level >= LEVEL_9:
-        bad = unhandled(flow, state.tables.workflows.graphs[flow.id], place)
-    if bad:
-        step, step_id = flow.steps[bad[0]], flow.plans[bad[0]].id
+    nested_steps = [edge.step for edge in flow.plans[step_index].after]
+    failed_steps = [step for step in nested_steps if flow.steps[step].state in FAILED_STATES]
+    if failed_steps and state.level >= LEVEL_9:
+        failed_steps = unhandled_failures(flow, state.tables.workflows.graphs[flow.id], step_index)
+    if failed_steps:
+        step, step_id = flow.steps[failed_steps[0]], flow.plans[failed_steps[0]].id
         status = lifecycle.STATUS[step.state]
-        end_step(state, flow, place, step.state, f"step {step_id} {status}: {step.reason}")
-    elif all(flow.steps[step].state == lifecycle.SKIPPED for step in ends):
-        end_step(state, flow, place, lifecycle.SKIPPED, flow.steps[ends[0]].reason)
+        end_step(state, flow, step_index, step.state, f"step {step_id} {status}: {step.reason}")
+    elif all(flow.steps[step].state == lifecycle.SKIPPED for step in nested_steps):
+        end_step(state, flow, step_index, lifecycle.SKIPPED, flow.steps[nested_steps[0]].reason)
     else:
-        complete(state, flow, place, payload)
+        complete_step(state, flow, step_index, payload)
 
 
-def complete(state: State, flow: Workflow, place: int, output: bytes) -> None:
+def complete_step(state: State, flow: Workflow, step_index: int, output: bytes) -> None:
     """Complete a step that has no job, with this output."""
-    job_end = JobEnd("", flow.plans[place].id, "completed", 0, None, None, msgspec.Raw(output))
-    flow.steps[place].outcome = encode_outcome(job_end)
-    end_step(state, flow, place, lifecycle.COMPLETED, "")
+    job_end = JobEnd("", flow.plans[step_index].id, "completed", 0, None, None, msgspec.Raw(output))
+    flow.steps[step_index].outcome = encode_outcome(job_end)
+    end_step(state, flow, step_index, lifecycle.COMPLETED, "")

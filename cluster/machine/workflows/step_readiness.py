@@ -11,32 +11,36 @@ from msgspec.structs import replace
 
 from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_data, encode_outcome
+from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+    JobEnd,
+    encode_outcome,
+    escape_for_payload,
+)
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
 from cluster.machine.workflows.compensation import results_tag
 from cluster.machine.workflows.dag_index import Graph
-from cluster.machine.workflows.output_conditions import STORED, UNSEEN
+from cluster.machine.workflows.output_conditions import STORED_KEY, UNEVALUABLE_PREFIX
 from cluster.machine.workflows.table import WAITING, Step, Workflow
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 
 PAYLOAD_BYTES_MAX = 4 << 20  # limit of a payload that contains outputs
 ITEMS_MAX = 100_000
-FEW_BRACKETS = 100
+UNCHECKED_BRACKETS_MAX = 100
 TOO_LARGE = (
     "its output is so large that only a store has it. Return less, or put a step between them that "
     "looks into it"
 )
 # Inside a JSON string, the quotes would be escaped.
-_STORED_OUTPUT = b'"output":{"%b":' % STORED.encode()
+_STORED_OUTPUT = b'"output":{"%b":' % STORED_KEY.encode()
 
-_items = msgspec.json.Decoder(list[Raw]).decode
+_decode_items = msgspec.json.Decoder(list[Raw]).decode
 
 
 class _Output(Struct):
     output: Raw = Raw(b"null")
 
 
-_output = msgspec.json.Decoder(_Output).decode
+_decode_output = msgspec.json.Decoder(_Output).decode
 
 
 class Verdict(IntEnum):
@@ -59,7 +63,7 @@ def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
         if (
             edge.when is not None
             and _ended_as_required(edge, step)
-            and f"{UNSEEN}{edge.when}" in step.unmet
+            and f"{UNEVALUABLE_PREFIX}{edge.when}" in step.unmet
         ):
             message = (
                 f"nobody can tell whether step {flow.plans[edge.step].id} returned {edge.when}"
@@ -70,22 +74,26 @@ def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
         elif not step.is_over:
             waiting += 1
         elif not cause:
-            cause = _cause(flow.plans[edge.step].id, step, edge)
+            cause = _skip_reason(flow.plans[edge.step].id, step, edge)
     if fulfilled >= needed:
         return Verdict.START, ""
     return (Verdict.WAIT, "") if fulfilled + waiting >= needed else (Verdict.SKIP, cause)
 
 
-def judge_with_nesting(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
+def judge_with_nesting(
+    level: int, flow: Workflow, graph: Graph, step_index: int
+) -> tuple[Verdict, str]:
     """Decide whether a waiting step starts, keeps waiting or is skipped, from feature level 9
     on. In addition to `step_verdict`, a nested workflow is skipped as a whole, and a map step waits
     for its list."""
-    for entry in graph.entries.get(place, ()):
-        first = flow.steps[entry]
+    for entry in graph.entries.get(step_index, ()):
+        entry_step = flow.steps[entry]
         # A wait that started and then lost a race is skipped, too, but its workflow goes on.
-        if first.state == lifecycle.SKIPPED and not (first.started_ms and level >= LEVEL_12):
-            return Verdict.SKIP, first.reason
-    plan = flow.plans[place]
+        if entry_step.state == lifecycle.SKIPPED and not (
+            entry_step.started_ms and level >= LEVEL_12
+        ):
+            return Verdict.SKIP, entry_step.reason
+    plan = flow.plans[step_index]
     verdict, cause = step_verdict(flow, plan)
     if verdict is not Verdict.START or plan.each is None:
         return verdict, cause
@@ -94,7 +102,7 @@ def judge_with_nesting(level: int, flow: Workflow, graph: Graph, place: int) -> 
         return verdict, cause
     if not source.is_over:
         return Verdict.WAIT, ""
-    return Verdict.SKIP, _cause(flow.plans[plan.each].id, source, Edge(plan.each))
+    return Verdict.SKIP, _skip_reason(flow.plans[plan.each].id, source, Edge(plan.each))
 
 
 def is_fulfilled(edge: Edge, step: Step) -> bool:
@@ -115,7 +123,7 @@ def _ended_as_required(edge: Edge, step: Step) -> bool:
     return step.is_over
 
 
-def _cause(step_id: str, step: Step, edge: Edge) -> str:
+def _skip_reason(step_id: str, step: Step, edge: Edge) -> str:
     if step.state == lifecycle.SKIPPED:
         return step.reason
     if edge.when is not None and _ended_as_required(edge, step):
@@ -126,16 +134,19 @@ def _cause(step_id: str, step: Step, edge: Edge) -> str:
 
 def inputs_of(level: int, flow: Workflow, plan: StepPlan) -> dict[int, bytes]:
     """Return the JSON text of each input from another step, reading repeated inputs once."""
-    places = sorted(set(plan.inputs) - {ITEM})
-    return {place: as_data(level, _input_json(level, flow, place)) for place in places}
+    input_refs = sorted(set(plan.inputs) - {ITEM})
+    return {
+        input_ref: escape_for_payload(level, _input_json(level, flow, input_ref))
+        for input_ref in input_refs
+    }
 
 
 def payload_parts(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b"") -> list[bytes]:
     """Return the pieces of a payload. The size is checked before they are joined, because a step
     may repeat a large output thousands of times. Raises StepError."""
     parts = [plan.texts[0]]
-    for place, text in zip(plan.inputs, plan.texts[1:], strict=True):
-        parts += (item if place == ITEM else inputs[place], text)
+    for input_ref, text in zip(plan.inputs, plan.texts[1:], strict=True):
+        parts += (item if input_ref == ITEM else inputs[input_ref], text)
     if plan.inputs and (size := sum(map(len, parts))) > PAYLOAD_BYTES_MAX:
         raise StepError(
             f"the outputs that it is given have {size} bytes; {PAYLOAD_BYTES_MAX} are "
@@ -157,11 +168,11 @@ def payloads_of(level: int, flow: Workflow, plan: StepPlan, items: list[bytes]) 
     if plan.inputs.count(ITEM) != 1:
         return [payload_of(level, flow, plan, item) for item in items]
     at = plan.inputs.index(ITEM)
-    first = replace(plan, texts=plan.texts[: at + 1], inputs=plan.inputs[:at])
-    before = payload_of(level, flow, first)
+    prefix_plan = replace(plan, texts=plan.texts[: at + 1], inputs=plan.inputs[:at])
+    prefix = payload_of(level, flow, prefix_plan)
     rest = plan.inputs[at + 1 :]
-    after = payload_of(level, flow, replace(plan, texts=plan.texts[at + 1 :], inputs=rest))
-    return [before + item + after for item in items] if before or after else items
+    suffix = payload_of(level, flow, replace(plan, texts=plan.texts[at + 1 :], inputs=rest))
+    return [prefix + item + suffix for item in items] if prefix or suffix else items
 
 
 def check_nesting_depth(plan: StepPlan, payloads: Iterable[bytes]) -> None:
@@ -170,32 +181,34 @@ def check_nesting_depth(plan: StepPlan, payloads: Iterable[bytes]) -> None:
     Outputs of jobs are within the nesting limit already, so a few more levels around them do no
     harm. But nested workflows add up their levels.
     """
-    own = sum(text.count(b"[") + text.count(b"{") for text in plan.texts)
-    if own > (0 if plan.is_whole else FEW_BRACKETS) and any(map(is_too_deep, payloads)):
+    brackets = sum(text.count(b"[") + text.count(b"{") for text in plan.texts)
+    if brackets > (0 if plan.is_whole else UNCHECKED_BRACKETS_MAX) and any(
+        map(is_too_deep, payloads)
+    ):
         raise StepError(f"what it is given is nested too deeply: {NESTED_MAX} levels are allowed")
 
 
-def _input_json(level: int, flow: Workflow, given: int) -> bytes:
+def _input_json(level: int, flow: Workflow, input_ref: int) -> bytes:
     """Return the output or outcome that an input refers to, or the progress of an unfinished
     step."""
-    place = given if given >= 0 else -2 - given
-    step = flow.steps[place]
-    is_early = level >= LEVEL_9 and not step.is_over
-    outcome = outcome_so_far(level, flow, place) if is_early else step.outcome
-    if given < 0:
+    step_index = input_ref if input_ref >= 0 else -2 - input_ref
+    step = flow.steps[step_index]
+    is_unfinished = level >= LEVEL_9 and not step.is_over
+    outcome = outcome_so_far(level, flow, step_index) if is_unfinished else step.outcome
+    if input_ref < 0:
         return outcome or b"null"
-    return bytes(_output(outcome).output) if outcome else b"null"
+    return bytes(_decode_output(outcome).output) if outcome else b"null"
 
 
 def output_of(step: Step) -> bytes:
-    return bytes(_output(step.outcome).output) if step.outcome else b"null"
+    return bytes(_decode_output(step.outcome).output) if step.outcome else b"null"
 
 
 def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
     """Return the items that a map step runs for. Raises StepError."""
     outcome = flow.steps[plan.each].outcome if plan.each is not None else b""
     try:
-        items = _items(_output(outcome).output if outcome else plan.items or b"null")
+        items = _decode_items(_decode_output(outcome).output if outcome else plan.items or b"null")
     except (msgspec.DecodeError, RecursionError):
         assert plan.each is not None
         source = flow.plans[plan.each].id
@@ -214,22 +227,22 @@ def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
 NULL = msgspec.Raw(b"null")
 
 
-def items_output(level: int, flow: Workflow, place: int, failed: int) -> msgspec.Raw:
+def items_output(level: int, flow: Workflow, step_index: int, failed: int) -> msgspec.Raw:
     """Return a map step's output: item counts, the first errors, and the tag of its jobs."""
-    plan, step = flow.plans[place], flow.steps[place]
+    plan, step = flow.plans[step_index], flow.steps[step_index]
     counts = {"total": step.total, "completed": step.completed, "failed": failed}
     errors = [{"job_id": str(job_id), "error": text} for job_id, text in step.errors]
     results = {"tag": results_tag(flow, plan)} if level >= LEVEL_7 else {}
     return msgspec.Raw(msgspec.json.encode({**counts, "errors": errors, **results}))
 
 
-def outcome_so_far(level: int, flow: Workflow, place: int) -> bytes:
+def outcome_so_far(level: int, flow: Workflow, step_index: int) -> bytes:
     """Return a step's interim outcome, for a later step that starts before this one ends."""
-    plan, step = flow.plans[place], flow.steps[place]
+    plan, step = flow.plans[step_index], flow.steps[step_index]
     output = NULL
     if plan.is_group and step.state != WAITING:
         failed = step.total - step.completed - step.open - step.unstarted_items
-        output = items_output(level, flow, place, failed)
+        output = items_output(level, flow, step_index, failed)
     status = "waiting" if step.state == WAITING else lifecycle.STATUS[step.state]
     job_id = str(step.job_id) if step.job_id else ""
     name = plan.spec.name if job_id else plan.id

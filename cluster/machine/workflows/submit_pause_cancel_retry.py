@@ -21,10 +21,10 @@ from cluster.machine.state import State
 from cluster.machine.workflows.advancing import (
     advance,
     create_items,
-    leave_queue,
+    dequeue_rerun,
     reopen,
     reset_step,
-    start_clock,
+    start_timeout,
 )
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
@@ -33,13 +33,17 @@ from cluster.machine.workflows.commands import (
     SubmitDatedWorkflow,
     SubmitWorkflow,
 )
-from cluster.machine.workflows.dag_index import NOBODY
+from cluster.machine.workflows.dag_index import NO_STEP
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import hold_key, holder
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
-from cluster.machine.workflows.which_failures_are_handled import BAD, has_begun_without, unhandled
+from cluster.machine.workflows.which_failures_are_handled import (
+    FAILED_STATES,
+    has_begun_without,
+    unhandled_failures,
+)
 
-CANCELLED_AT_ONCE = 500
+CANCELS_PER_YIELD = 500
 
 
 @reduces(SubmitDatedWorkflow)
@@ -48,10 +52,10 @@ def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> 
     """Start a workflow. Its id comes from the sequence of job ids."""
     table = state.tables.workflows
     request = SubmitJobs([], command.request_key, command.fingerprint, command.request_ttl_ms)
-    if command.request_key and (answered := find_request(state, request)) is not None:
-        return answered
-    if known := holder(state, command.key):
-        return Submitted(known, 0)
+    if command.request_key and (earlier_result := find_request(state, request)) is not None:
+        return earlier_result
+    if holder_id := holder(state, command.key):
+        return Submitted(holder_id, 0)
     if not table.has_room(state, command.steps):
         return Rejected.FULL
     flow = add_workflow(state, command)
@@ -71,7 +75,7 @@ def add_workflow(state: State, command: SubmitWorkflow) -> Workflow:
     flow.timeout_ms = command.timeout_ms
     if isinstance(command, SubmitDatedWorkflow):
         flow.logical = command.logical
-    start_clock(state, flow)
+    start_timeout(state, flow)
     flow.key_ttl_ms = command.key_ttl_ms
     state.tables.workflows.add(flow)
     hold_key(state, flow)
@@ -86,9 +90,9 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
     if flow.state != RUNNING or flow.undoes:
         return Rejected.FINISHED
     flow.cancelled, flow.paused_ms = command.reason or "cancelled", 0
-    leave_queue(state, flow)
-    for count, job_id in enumerate(list(_jobs(flow)), 1):
-        if count % CANCELLED_AT_ONCE == 0:
+    dequeue_rerun(state, flow)
+    for count, job_id in enumerate(list(_job_ids(flow)), 1):
+        if count % CANCELS_PER_YIELD == 0:
             yield
         job = state.mutable_job(job_id)
         if job is not None and not begin_clean_up(state, job, flow.cancelled, effects):
@@ -97,7 +101,7 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
     return DONE
 
 
-def _jobs(flow: Workflow) -> Iterator[int]:
+def _job_ids(flow: Workflow) -> Iterator[int]:
     """Yield the ids of the current jobs of all steps. Some of the jobs may have ended."""
     for step in flow.steps:
         ids = [step.job_id, *step.bad]
@@ -118,42 +122,46 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
     failed = _steps_to_retry(state, flow)
     if command.failed_only and flow.state == lifecycle.COMPLETED and not failed:
         return Rejected.NOT_DEAD
-    if command.failed_only and not flow.undoes and (refused := _retry_refusal(state, flow, failed)):
-        return refused
+    if (
+        command.failed_only
+        and not flow.undoes
+        and (rejection := _retry_refusal(state, flow, failed))
+    ):
+        return rejection
     was_undone, flow.undoes, flow.cancelled = flow.undoes, False, None
     restarts_all = not command.failed_only or (was_undone and state.level >= LEVEL_9)
     reopen(state, flow)
-    again: set[int] = set()
-    for place, plan in enumerate(flow.plans):
-        step = flow.steps[place]
-        follows = any(edge.step in again for edge in plan.after)
-        if follows and state.level >= LEVEL_9:
-            follows = not has_begun_without(flow, place, again)
-        if restarts_all or follows or (was_undone and plan.undo is not None):
-            reset_step(state, flow, place)
-        elif place not in failed:
+    rerun_steps: set[int] = set()
+    for step_index, plan in enumerate(flow.plans):
+        step = flow.steps[step_index]
+        depends_on_rerun = any(edge.step in rerun_steps for edge in plan.after)
+        if depends_on_rerun and state.level >= LEVEL_9:
+            depends_on_rerun = not has_begun_without(flow, step_index, rerun_steps)
+        if restarts_all or depends_on_rerun or (was_undone and plan.undo is not None):
+            reset_step(state, flow, step_index)
+        elif step_index not in failed:
             if step.state == lifecycle.SKIPPED and not step.marked:
-                reset_step(state, flow, place)  # Other steps may need it now.
+                reset_step(state, flow, step_index)  # Other steps may need it now.
             continue
         elif step.bad or step.unstarted_items:
-            yield from _retry_items(state, flow, place, effects)
+            yield from _retry_items(state, flow, step_index, effects)
         elif not resume_dead_letter(state, step.job_id, effects):
-            reset_step(state, flow, place)
-        again.add(place)
+            reset_step(state, flow, step_index)
+        rerun_steps.add(step_index)
         yield
     yield from advance(state, flow, effects)
     return DONE
 
 
-def _retry_refusal(state: State, flow: Workflow, places: set[int]) -> Rejected | None:
+def _retry_refusal(state: State, flow: Workflow, step_indexes: set[int]) -> Rejected | None:
     """Return why the durable function of one of these steps cannot be retried, or None."""
-    for place in sorted(places):
-        step = flow.steps[place]
+    for step_index in sorted(step_indexes):
+        step = flow.steps[step_index]
         for job_id in filter(state.tables.dead.__contains__, (step.job_id, *step.bad)):
-            if state.tables.callers.stopping_of(job_id):
+            if state.tables.callers.stopping_calls(job_id):
                 return Rejected.CALLS_STOPPING
-            if refused := why_not_retryable(state, job_id):
-                return refused
+            if rejection := why_not_retryable(state, job_id):
+                return rejection
     return None
 
 
@@ -163,31 +171,33 @@ def _steps_to_retry(state: State, flow: Workflow) -> set[int]:
         if flow.state == lifecycle.COMPLETED:
             return set()
         return {n for n, step in enumerate(flow.steps) if step.state != lifecycle.COMPLETED}
-    graph, found = state.tables.workflows.graphs[flow.id], set[int]()
-    sub_workflows = [NOBODY]
+    graph, to_retry = state.tables.workflows.graphs[flow.id], set[int]()
+    sub_workflows = [NO_STEP]
     while sub_workflows:
-        costly = unhandled(flow, graph, sub_workflows.pop())
-        found.update(costly)
-        sub_workflows += [place for place in costly if flow.plans[place].is_whole]
-    return found or {n for n, step in enumerate(flow.steps) if step.state in BAD}
+        failed_steps = unhandled_failures(flow, graph, sub_workflows.pop())
+        to_retry.update(failed_steps)
+        sub_workflows += [
+            step_index for step_index in failed_steps if flow.plans[step_index].is_whole
+        ]
+    return to_retry or {n for n, step in enumerate(flow.steps) if step.state in FAILED_STATES}
 
 
-def _retry_items(state: State, flow: Workflow, place: int, effects: Effects) -> Steps[None]:
+def _retry_items(state: State, flow: Workflow, step_index: int, effects: Effects) -> Steps[None]:
     """Rerun only the items that did not complete."""
-    step, tables = flow.steps[place], state.tables
+    step, tables = flow.steps[step_index], state.tables
     retried = {
         i: payload for i, payload in step.bad.items() if resume_dead_letter(state, i, effects)
     }
-    tables.workflows.leave_jobs(flow, place)
+    tables.workflows.unwatch_jobs(flow, step_index)
     for job_id, payload in reversed(step.bad.items()):
         if job_id in retried:
-            tables.watched.add(job_id, Watcher(WORKFLOWS, flow.id, place))
+            tables.watched.add(job_id, Watcher(WORKFLOWS, flow.id, step_index))
             continue
         dead = forget_dead(state, job_id)
         step.items.append(payload if dead is None else dead.job.payload)
     step.bad, step.errors = retried, []
     step.state, step.reason, step.ended_ms = RUNNING, "", 0
-    yield from create_items(state, flow, place, effects)
+    yield from create_items(state, flow, step_index, effects)
 
 
 # -- pausing ---------------------------------------------------------------------------------------
@@ -202,7 +212,7 @@ def pause_workflow(state: State, command: PauseWorkflow, effects: Effects) -> St
         return Rejected.UNKNOWN_JOB
     if flow.state != RUNNING or flow.undoes:
         return Rejected.FINISHED
-    leave_queue(state, flow)
+    dequeue_rerun(state, flow)
     if command.paused:
         flow.paused_ms = flow.paused_ms or max(state.now_ms, 1)
         arm_pause_deadline(state, flow)
@@ -217,9 +227,9 @@ def start_held_steps(state: State, flow: Workflow, effects: Effects) -> Steps[No
     ran."""
     if flow.state != RUNNING:
         return
-    for place, step in enumerate(flow.steps):
-        if step.state == RUNNING and flow.plans[place].is_group:
-            yield from create_items(state, flow, place, effects)
+    for step_index, step in enumerate(flow.steps):
+        if step.state == RUNNING and flow.plans[step_index].is_group:
+            yield from create_items(state, flow, step_index, effects)
     yield from advance(state, flow, effects)
 
 

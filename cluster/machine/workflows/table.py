@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched, Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, WatcherIndex
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.dag_index import Graph, graph_of
 from quorate.wire.schedule_logical_time import LogicalTime
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 WORKFLOWS = "workflows"
 WORKFLOWS_MAX, WORKFLOWS_SHARE = 100_000, 1_000  # running workflows
-KEPT_MAX = 10_000  # finished workflows; see `_first_to_forget`
-KEPT_BYTES_MAX = 64 << 20
+KEPT_MAX = 10_000  # finished workflows; see `_next_to_evict`
+RETAINED_BYTES_MAX = 64 << 20
 
 AWAITED = "w:"  # marks waiting steps among the expiry timer keys
 PAUSE = -1  # the step index in the timer key of a pause
@@ -149,8 +149,8 @@ def _owner_of(plans: Sequence[StepPlan]) -> str:
     return prefix_owner(plans[0].spec.queue) if plans else ""
 
 
-def await_key(workflow_id: int, place: int) -> str:
-    return f"{workflow_id}/{place}"
+def await_key(workflow_id: int, step_index: int) -> str:
+    return f"{workflow_id}/{step_index}"
 
 
 class _RetainedRuns:
@@ -173,7 +173,7 @@ class _RetainedRuns:
         self.counts.add(row.schedule_id, -1)
         self.sizes.add(row.schedule_id, -size)
 
-    def first_to_forget(self, *, by_count: bool) -> int:
+    def next_to_evict(self, *, by_count: bool) -> int:
         """Return the id of the finished workflow to evict next. It is the oldest one without a
         schedule if those use more than half of the space, and otherwise the oldest run of the
         schedule that uses the most."""
@@ -189,17 +189,21 @@ class WorkflowTable:
     section = WORKFLOWS
     row = Workflow
 
-    def __init__(self, watched: Watched, stopping: StoppingJobs) -> None:
+    def __init__(self, watched: WatcherIndex, stopping: StoppingJobs) -> None:
         self.by_id: dict[int, Workflow] = {}
         self.by_key: dict[str, int] = {}  # below level 9; see the module `keys`
         self.graphs: dict[int, Graph] = {}  # by id; derived from the plans
-        self._over: dict[int, int] = {}  # id -> size
-        self._over_of: dict[str, dict[int, None]] = {}  # by owner, in the order of `_over`
-        self._over_bytes = Usage()
+        self._finished_sizes: dict[int, int] = {}  # id -> size
+        self._finished_by_owner: dict[
+            str, dict[int, None]
+        ] = {}  # by owner, in the order of `_finished_sizes`
+        self._finished_bytes = Usage()
         self._retained_runs: dict[str, _RetainedRuns] = {}  # by owner
         self.usage = Usage()  # counts running workflows
         self.has_shares = False  # True from level 12 on
-        self.half_undone: dict[int, None] = {}  # ids of workflows that ended with a failed undo
+        self.with_failed_undo: dict[
+            int, None
+        ] = {}  # ids of workflows that ended with a failed undo
         self._watched = watched
         self._stopping = stopping  # jobs of cancelled workflows
         # event -> (workflow id, step index)
@@ -219,8 +223,8 @@ class WorkflowTable:
 
     def rows(self) -> Iterator[Workflow]:
         """Yield all workflows: first the finished ones in order of their end, then the rest."""
-        yield from (self.by_id[workflow_id] for workflow_id in self._over)
-        yield from (self.by_id[i] for i in sorted(self.by_id) if i not in self._over)
+        yield from (self.by_id[workflow_id] for workflow_id in self._finished_sizes)
+        yield from (self.by_id[i] for i in sorted(self.by_id) if i not in self._finished_sizes)
 
     def scheduled(self) -> Iterator[tuple[str, int]]:
         """Yield the schedule id and the workflow id of each running workflow of a schedule."""
@@ -231,21 +235,21 @@ class WorkflowTable:
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
             self.add(row)
-            for place, step in enumerate(row.steps):
-                watcher = Watcher(WORKFLOWS, row.id, place)
+            for step_index, step in enumerate(row.steps):
+                watcher = Watcher(WORKFLOWS, row.id, step_index)
                 for first, (count, _) in step.runs.items():
                     self._watched.add_run(first, count, watcher)
                 for job_id in (step.job_id, *step.bad):
                     if job_id:
                         self._watched.add(job_id, watcher)
-                undoer = Watcher(WORKFLOWS, row.id, ~place)
+                undo_watcher = Watcher(WORKFLOWS, row.id, ~step_index)
                 for first, (count, _) in step.undo_runs.items():
-                    self._watched.add_run(first, count, undoer)
+                    self._watched.add_run(first, count, undo_watcher)
                 for job_id in (step.undo_id, *step.undo_bad):
                     if job_id:
-                        self._watched.add(job_id, undoer)
+                        self._watched.add(job_id, undo_watcher)
                 if step.state == RUNNING:
-                    self.await_event(row, place)
+                    self.await_event(row, step_index)
             if row.state != RUNNING:
                 self.end(row)
 
@@ -258,55 +262,63 @@ class WorkflowTable:
 
     def end(self, row: Workflow) -> None:
         """Register a workflow as finished, and evict older ones if too many are kept."""
-        size = self._over[row.id] = row.size()
-        self._over_of.setdefault(row.owner, {})[row.id] = None
-        self._over_bytes.add(row.owner, size)
+        size = self._finished_sizes[row.id] = row.size()
+        self._finished_by_owner.setdefault(row.owner, {})[row.id] = None
+        self._finished_bytes.add(row.owner, size)
         self._retained_runs.setdefault(row.owner, _RetainedRuns()).add(row, size)
         self.usage.add(row.owner, -1)
         if any(step.undo == lifecycle.FAILED for step in row.steps):
-            self.half_undone[row.id] = None
-        while len(self._over) > KEPT_MAX or (
-            self._over_bytes.total > KEPT_BYTES_MAX and len(self._over) > 1
+            self.with_failed_undo[row.id] = None
+        while len(self._finished_sizes) > KEPT_MAX or (
+            self._finished_bytes.total > RETAINED_BYTES_MAX and len(self._finished_sizes) > 1
         ):
-            self.forget(self.by_id[self._first_to_forget(row)])
+            self.forget(self.by_id[self._next_to_evict(row)])
 
-    def _first_to_forget(self, ended: Workflow) -> int:
+    def _next_to_evict(self, ended: Workflow) -> int:
         """Return the id of the workflow to evict: one of the tenant that keeps the most, so that a
         busy tenant cannot displace a quiet one's results. `ended` stays."""
         if self.has_shares:
-            if by_count := len(self._over) > KEPT_MAX:
-                _, owner = max(zip(map(len, self._over_of.values()), self._over_of, strict=True))
+            if by_count := len(self._finished_sizes) > KEPT_MAX:
+                _, owner = max(
+                    zip(
+                        map(len, self._finished_by_owner.values()),
+                        self._finished_by_owner,
+                        strict=True,
+                    )
+                )
             else:
-                owner = self._over_bytes.largest()
+                owner = self._finished_bytes.largest()
             for oldest in (
-                self._retained_runs[owner].first_to_forget(by_count=by_count),
-                next(iter(self._over_of[owner])),
+                self._retained_runs[owner].next_to_evict(by_count=by_count),
+                next(iter(self._finished_by_owner[owner])),
             ):
                 if oldest != ended.id:
                     return oldest
-        return next(iter(self._over))
+        return next(iter(self._finished_sizes))
 
-    def weigh(self, row: Workflow) -> None:
+    def update_size(self, row: Workflow) -> None:
         """Update the recorded size of a finished workflow."""
-        if row.id in self._over:
+        if row.id in self._finished_sizes:
             size = row.size()
-            self._over_bytes.add(row.owner, size - self._over[row.id])
-            self._retained_runs[row.owner].sizes.add(row.schedule_id, size - self._over[row.id])
-            self._over[row.id] = size
+            self._finished_bytes.add(row.owner, size - self._finished_sizes[row.id])
+            self._retained_runs[row.owner].sizes.add(
+                row.schedule_id, size - self._finished_sizes[row.id]
+            )
+            self._finished_sizes[row.id] = size
 
     def reopen(self, row: Workflow) -> None:
-        if row.id in self._over:
-            self._retained_runs[row.owner].drop(row, self._over[row.id])
-            self._over_bytes.add(row.owner, -self._over.pop(row.id))
-            del self._over_of[row.owner][row.id]
-            if not self._over_of[row.owner]:
-                del self._over_of[row.owner], self._retained_runs[row.owner]
+        if row.id in self._finished_sizes:
+            self._retained_runs[row.owner].drop(row, self._finished_sizes[row.id])
+            self._finished_bytes.add(row.owner, -self._finished_sizes.pop(row.id))
+            del self._finished_by_owner[row.owner][row.id]
+            if not self._finished_by_owner[row.owner]:
+                del self._finished_by_owner[row.owner], self._retained_runs[row.owner]
             self.usage.add(row.owner)
-        self.half_undone.pop(row.id, None)
+        self.with_failed_undo.pop(row.id, None)
 
     def ended_in(self, prefix: str) -> list[Workflow]:
         """Return the finished workflows whose queues all begin with this prefix."""
-        rows = [self.by_id[workflow_id] for workflow_id in self._over]
+        rows = [self.by_id[workflow_id] for workflow_id in self._finished_sizes]
         return [row for row in rows if all(p.spec.queue.startswith(prefix) for p in row.plans)]
 
     def forget(self, row: Workflow) -> None:
@@ -316,32 +328,32 @@ class WorkflowTable:
         self.usage.add(row.owner, -1)
         if self.by_key.get(row.key) == row.id:
             del self.by_key[row.key]
-        for place in range(len(row.steps)):
-            self.leave_jobs(row, place)
+        for step_index in range(len(row.steps)):
+            self.unwatch_jobs(row, step_index)
 
-    def leave_jobs(self, row: Workflow, place: int) -> list[int]:
+    def unwatch_jobs(self, row: Workflow, step_index: int) -> list[int]:
         """Stop watching the jobs of a finished step, and return their ids."""
-        step = row.steps[place]
+        step = row.steps[step_index]
         ids = [step.job_id, *step.bad]
         for job_id in ids:
-            self._watched.drop(job_id, Watcher(WORKFLOWS, row.id, place))
+            self._watched.drop(job_id, Watcher(WORKFLOWS, row.id, step_index))
         undo_ids = [step.undo_id, *step.undo_bad]
         for job_id in undo_ids:
-            self._watched.drop(job_id, Watcher(WORKFLOWS, row.id, ~place))
+            self._watched.drop(job_id, Watcher(WORKFLOWS, row.id, ~step_index))
         return [*ids, *undo_ids]
 
     # -- events ----------------------------------------------------------------------------------
 
-    def await_event(self, row: Workflow, place: int) -> None:
-        wait = row.plans[place].wait
+    def await_event(self, row: Workflow, step_index: int) -> None:
+        wait = row.plans[step_index].wait
         if wait is not None and wait.event:
-            self._awaited.setdefault(wait.event, {})[row.id, place] = None
+            self._awaited.setdefault(wait.event, {})[row.id, step_index] = None
 
-    def waits_no_more(self, row: Workflow, place: int) -> None:
-        wait = row.plans[place].wait
+    def stop_awaiting(self, row: Workflow, step_index: int) -> None:
+        wait = row.plans[step_index].wait
         waiting = self._awaited.get(wait.event) if wait is not None else None
         if wait is not None and waiting is not None:
-            waiting.pop((row.id, place), None)
+            waiting.pop((row.id, step_index), None)
             if not waiting:
                 del self._awaited[wait.event]
 
@@ -352,9 +364,9 @@ class WorkflowTable:
         for row in self.by_id.values():
             if row.pause_ends_ms:
                 yield AWAITED + await_key(row.id, PAUSE), row.pause_ends_ms
-            for place, step in enumerate(row.steps if row.state == RUNNING else ()):
+            for step_index, step in enumerate(row.steps if row.state == RUNNING else ()):
                 if step.due_ms and step.state == RUNNING:
-                    yield AWAITED + await_key(row.id, place), step.due_ms
+                    yield AWAITED + await_key(row.id, step_index), step.due_ms
 
     def set_back(self, shift: Shift) -> None:
         for row in self.by_id.values():
@@ -364,45 +376,49 @@ class WorkflowTable:
             )
             row.paused_ms = shift.correct_past(row.paused_ms) if row.paused_ms else 0
             if row.deadline_ms:
-                row.deadline_ms = shift.due(row.deadline_ms, shift.from_ms)
+                row.deadline_ms = shift.correct_due(row.deadline_ms, shift.from_ms)
             for step in row.steps:
                 step.started_ms = shift.correct_past(step.started_ms)
                 step.ended_ms = shift.correct_past(step.ended_ms)
-                step.due_ms = shift.due(step.due_ms, shift.from_ms) if step.due_ms else 0
+                step.due_ms = shift.correct_due(step.due_ms, shift.from_ms) if step.due_ms else 0
 
     def check(self) -> None:
         awaited: dict[str, dict[tuple[int, int], None]] = {}
         for row in self.by_id.values():
             name = f"workflow {row.id}"
-            assert (row.state == RUNNING) == (row.id not in self._over), (
+            assert (row.state == RUNNING) == (row.id not in self._finished_sizes), (
                 f"{name}: wrong finished index"
             )
             assert (row.state == RUNNING) == (not row.ended_ms), f"{name}: wrong end time"
             assert row.paused_ms or not row.is_queued, f"{name}: queued, but not paused"
             running = any(step.state == RUNNING for step in row.steps)
             undoing = any(step.undo == RUNNING for step in row.steps)
-            stops = self._stopping.are_of(row.id)
+            has_stopping_jobs = self._stopping.has_workflow(row.id)
             is_active = running or undoing or row.paused_ms > 0
-            is_awaited = is_active or (stops and row.state == RUNNING)
-            assert (row.state == RUNNING) == is_awaited, (
+            may_be_running = is_active or (has_stopping_jobs and row.state == RUNNING)
+            assert (row.state == RUNNING) == may_be_running, (
                 f"{name}: its state does not match its steps"
             )
-            for place, step in enumerate(row.steps):
-                wait = row.plans[place].wait
+            for step_index, step in enumerate(row.steps):
+                wait = row.plans[step_index].wait
                 if wait is not None and wait.event and step.state == RUNNING:
-                    awaited.setdefault(wait.event, {})[row.id, place] = None
-                if not row.plans[place].is_group:
+                    awaited.setdefault(wait.event, {})[row.id, step_index] = None
+                if not row.plans[step_index].is_group:
                     continue
-                left = sum(left for _, left in step.runs.values())
-                assert step.open >= left, f"{name}: step {place} has lost jobs"
+                unfinished = sum(unfinished for _, unfinished in step.runs.values())
+                assert step.open >= unfinished, f"{name}: step {step_index} has lost jobs"
                 assert bool(step.unread) == (len(step.cuts) > 1), (
-                    f"{name}: step {place} has wrong chunk offsets"
+                    f"{name}: step {step_index} has wrong chunk offsets"
                 )
                 if step.state == RUNNING:
-                    is_awaited = bool(step.open or row.paused_ms or stops)
-                    assert is_awaited, f"{name}: step {place} is running without open jobs"
+                    may_be_running = bool(step.open or row.paused_ms or has_stopping_jobs)
+                    assert may_be_running, f"{name}: step {step_index} is running without open jobs"
         assert awaited == self._awaited, "the index of awaited events is wrong"
-        assert self._over_bytes.total == sum(self._over.values()), "wrong size of kept workflows"
-        kept = sum(each.sizes.total for each in self._retained_runs.values())
-        assert kept == self._over_bytes.total, "wrong size of kept runs"
-        assert self.usage.total == len(self.by_id) - len(self._over), "wrong count of workflows"
+        assert self._finished_bytes.total == sum(self._finished_sizes.values()), (
+            "wrong size of kept workflows"
+        )
+        retained_bytes = sum(each.sizes.total for each in self._retained_runs.values())
+        assert retained_bytes == self._finished_bytes.total, "wrong size of kept runs"
+        assert self.usage.total == len(self.by_id) - len(self._finished_sizes), (
+            "wrong count of workflows"
+        )

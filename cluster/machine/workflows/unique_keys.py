@@ -39,7 +39,7 @@ def hold_key(state: State, flow: Workflow) -> None:
         hold_unique(state, stored_key(flow.key), flow.id)
 
 
-def leave_key(state: State, flow: Workflow) -> None:
+def start_key_ttl(state: State, flow: Workflow) -> None:
     """Record a finished workflow's result under its key, and start the key's ttl."""
     if flow.key and state.level >= LEVEL_9 and holder(state, flow.key) == flow.id:
         key = stored_key(flow.key)
@@ -51,13 +51,15 @@ def leave_key(state: State, flow: Workflow) -> None:
 def _results(state: State, flow: Workflow) -> tuple[tuple[str, int], ...]:
     """Return the step id and job id of each completed step after which no other step ran."""
     followers = state.tables.workflows.graphs[flow.id].followers
-    ends = [
+    final_steps = [
         (plan.id, step.job_id)
-        for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True))
+        for step_index, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True))
         if step.state == lifecycle.COMPLETED
-        and all(flow.steps[later].state == lifecycle.SKIPPED for later in followers[place])
+        and all(
+            flow.steps[dependent].state == lifecycle.SKIPPED for dependent in followers[step_index]
+        )
     ]
-    return tuple(ends) if len(ends) <= RESULTS_MAX else ()
+    return tuple(final_steps) if len(final_steps) <= RESULTS_MAX else ()
 
 
 def migrate_workflow_keys(state: State) -> None:
@@ -67,4 +69,4 @@ def migrate_workflow_keys(state: State) -> None:
             continue
         hold_key(state, flow)
         if flow.state != RUNNING:
-            leave_key(state, flow)
+            start_key_ttl(state, flow)

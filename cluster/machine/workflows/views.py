@@ -14,7 +14,7 @@ from cluster.machine.workflows.output_conditions import Condition
 from cluster.machine.workflows.step_readiness import items_output, output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import stored_key
-from cluster.machine.workflows.which_failures_are_handled import BAD, unhandled
+from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, unhandled_failures
 from quorate.wire.schedule_logical_time import LogicalTime
 
 
@@ -103,14 +103,14 @@ def workflows(
     by_id = state.tables.workflows.by_id
     for workflow_id in sorted(by_id, reverse=True):
         flow = by_id.get(workflow_id)
-        is_wanted = (
+        matches = (
             flow is not None
             and (not before_id or workflow_id < before_id)
             and (not name or flow.name == name)
             and (not status or _status(flow) == status)
-            and (queues is None or all(queues.have(plan.spec.queue) for plan in flow.plans))
+            and (queues is None or all(queues.includes(plan.spec.queue) for plan in flow.plans))
         )
-        yield _summary(state, flow) if flow is not None and is_wanted else None
+        yield _summary(state, flow) if flow is not None and matches else None
 
 
 def start_payload(state: State, workflow_id: int) -> bytes:
@@ -157,10 +157,12 @@ def is_mapped_over(state: State, job_id: int) -> bool:
 def is_output_consumed(state: State, job_id: int) -> bool:
     """Return whether a later step reads this job's output."""
     for watcher in state.tables.watched.of(job_id):
-        flow, place = state.tables.workflows.by_id.get(watcher.id), watcher.place
-        if watcher.kind == WORKFLOWS and flow is not None and place >= 0:
-            later = flow.plans[place + 1 :] if not flow.plans[place].is_group else ()
-            return any(place in plan.sources() for plan in later)
+        flow, step_index = state.tables.workflows.by_id.get(watcher.id), watcher.place
+        if watcher.kind == WORKFLOWS and flow is not None and step_index >= 0:
+            later_plans = (
+                flow.plans[step_index + 1 :] if not flow.plans[step_index].is_group else ()
+            )
+            return any(step_index in plan.sources() for plan in later_plans)
     return False
 
 
@@ -173,12 +175,12 @@ def is_output_inspected(state: State, job_id: int) -> bool:
     return False
 
 
-def _is_inspected(flow: Workflow, place: int) -> bool:
+def _is_inspected(flow: Workflow, step_index: int) -> bool:
     return any(
-        plan.each == place
-        or any(edge.step == place and edge.when is not None for edge in plan.after)
-        or (plan.is_whole and place in plan.sources() and _is_inspected(flow, later))
-        for later, plan in enumerate(flow.plans[place + 1 :], place + 1)
+        plan.each == step_index
+        or any(edge.step == step_index and edge.when is not None for edge in plan.after)
+        or (plan.is_whole and step_index in plan.sources() and _is_inspected(flow, later_index))
+        for later_index, plan in enumerate(flow.plans[step_index + 1 :], step_index + 1)
     )
 
 
@@ -186,7 +188,7 @@ def _view(state: State, flow: Workflow) -> WorkflowView:
     return WorkflowView(
         flow.id, flow.name, flow.key, _status(flow), end_reason(state, flow), flow.created_ms,
         flow.deadline_ms, flow.ended_ms,
-        [_step(state.level, flow, place) for place in range(len(flow.steps))],
+        [_step_view(state.level, flow, step_index) for step_index in range(len(flow.steps))],
         flow.logical, flow.schedule_id,
     )  # fmt: skip
 
@@ -226,42 +228,46 @@ def end_reason(state: State, flow: Workflow) -> str:
         return "waits for its turn in a rerun of several dates"
     if flow.state == lifecycle.COMPLETED:
         return ""  # Any failures were handled.
-    bad = [place for place, step in enumerate(flow.steps) if step.state in BAD]
+    failed_steps = [
+        step_index for step_index, step in enumerate(flow.steps) if step.state in FAILED_STATES
+    ]
     if flow.state != RUNNING or flow.undoes:
-        bad = unhandled(flow, state.tables.workflows.graphs[flow.id]) or bad
-    if not bad:
+        failed_steps = (
+            unhandled_failures(flow, state.tables.workflows.graphs[flow.id]) or failed_steps
+        )
+    if not failed_steps:
         return ""
-    step = flow.steps[bad[0]]
-    return f"step {flow.plans[bad[0]].id} {lifecycle.STATUS[step.state]}: {step.reason}"
+    step = flow.steps[failed_steps[0]]
+    return f"step {flow.plans[failed_steps[0]].id} {lifecycle.STATUS[step.state]}: {step.reason}"
 
 
-def _step(level: int, flow: Workflow, place: int) -> StepView:
-    plan, step = flow.plans[place], flow.steps[place]
+def _step_view(level: int, flow: Workflow, step_index: int) -> StepView:
+    plan, step = flow.plans[step_index], flow.steps[step_index]
     after = tuple(EdgeView(flow.plans[e.step].id, e.on, e.at_least, e.when) for e in plan.after)
-    each = flow.plans[plan.each].id if plan.each is not None else ""
+    map_source = flow.plans[plan.each].id if plan.each is not None else ""
     return StepView(
         plan.id, plan.spec.name, plan.spec.queue,
-        _step_status(step), _awaits(plan, step) or step.reason,
-        after, plan.join or len(after), each, step.job_id, step.started_ms, step.ended_ms,
-        _output(level, flow, place), _counts(step) if plan.is_group else None,
+        _step_status(step), _wait_reason(plan, step) or step.reason,
+        after, plan.join or len(after), map_source, step.job_id, step.started_ms, step.ended_ms,
+        _output(level, flow, step_index), _counts(step) if plan.is_group else None,
         list(step.errors), "" if step.undo == WAITING else lifecycle.STATUS[step.undo],
-        step.undo_id, step.marked, flow.reruns.get(place, 0),
+        step.undo_id, step.marked, flow.reruns.get(step_index, 0),
     )  # fmt: skip
 
 
-def _output(level: int, flow: Workflow, place: int) -> bytes | None:
+def _output(level: int, flow: Workflow, step_index: int) -> bytes | None:
     """Return the output of a step. The outcome of a step with `each` is stored only if a later step
     reads it."""
-    step = flow.steps[place]
+    step = flow.steps[step_index]
     if step.outcome:
         return output_of(step)
     has_run = step.is_over and (step.total or step.state == lifecycle.COMPLETED)
-    if flow.plans[place].is_group and has_run:
-        return bytes(items_output(level, flow, place, step.total - step.completed))
+    if flow.plans[step_index].is_group and has_run:
+        return bytes(items_output(level, flow, step_index, step.total - step.completed))
     return None
 
 
-def _awaits(plan: StepPlan, step: Step) -> str:
+def _wait_reason(plan: StepPlan, step: Step) -> str:
     if plan.wait is None or step.state != RUNNING:
         return ""
     return f"waits for event {plan.wait.event}" if plan.wait.event else "waits for its timer"

@@ -5,41 +5,41 @@ from __future__ import annotations
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.workflows.step_ending import NULL, TOO_LATE, complete, end_step
+from cluster.machine.workflows.step_ending import NULL, TIMEOUT_REASON, complete_step, end_step
 from cluster.machine.workflows.table import AWAITED, PAUSE, Workflow, await_key
 
 
-def begin_waiting(state: State, flow: Workflow, place: int) -> None:
+def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
     """Start a wait step. It ends at once if its event has already arrived or its time has
     passed."""
-    wait, step = flow.plans[place].wait, flow.steps[place]
+    wait, step = flow.plans[step_index].wait, flow.steps[step_index]
     assert wait is not None
     event = state.tables.events.by_name.get(wait.event) if wait.event else None
     if event is not None and event.expires_ms > state.now_ms:
         if wait.takes:
             state.tables.events.drop(event.name)
-        complete(state, flow, place, event.payload)
+        complete_step(state, flow, step_index, event.payload)
         return
     due_ms = wait.until_ms or (state.now_ms + wait.limit_ms if wait.limit_ms else 0)
     step.due_ms = min(due_ms or flow.deadline_ms, flow.deadline_ms or due_ms)
     if step.due_ms and step.due_ms <= state.now_ms:
-        end_timed_out_wait(state, flow, place)
+        end_timed_out_wait(state, flow, step_index)
         return
-    state.tables.workflows.await_event(flow, place)
+    state.tables.workflows.await_event(flow, step_index)
     if step.due_ms:
-        state.timers.expire_key(AWAITED + await_key(flow.id, place), step.due_ms)
+        state.timers.expire_key(AWAITED + await_key(flow.id, step_index), step.due_ms)
 
 
-def end_timed_out_wait(state: State, flow: Workflow, place: int) -> None:
-    wait = flow.plans[place].wait
+def end_timed_out_wait(state: State, flow: Workflow, step_index: int) -> None:
+    wait = flow.plans[step_index].wait
     assert wait is not None
     if flow.is_late(state.now_ms):
-        end_step(state, flow, place, lifecycle.FAILED, TOO_LATE)
+        end_step(state, flow, step_index, lifecycle.FAILED, TIMEOUT_REASON)
     elif wait.event:
         reason = f"timeout: event {wait.event} did not come"
-        end_step(state, flow, place, lifecycle.FAILED, reason)
+        end_step(state, flow, step_index, lifecycle.FAILED, reason)
     else:
-        complete(state, flow, place, bytes(NULL))
+        complete_step(state, flow, step_index, bytes(NULL))
 
 
 def arm_pause_deadline(state: State, flow: Workflow) -> None:

@@ -8,6 +8,6 @@ fair-share accounts of a queue. `Ring` maps keys to workers by consistent hashin
 determines whether a job prefers a spot worker.
 """
 
-from .gates import ExhaustedResource, Facts, blocking_gates, may_start, taken
+from .gates import ExhaustedResource, Facts, blocking_gates, exhausted_resources, may_start
 
-__all__ = ["ExhaustedResource", "Facts", "blocking_gates", "may_start", "taken"]
+__all__ = ["ExhaustedResource", "Facts", "blocking_gates", "exhausted_resources", "may_start"]

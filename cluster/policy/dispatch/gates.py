@@ -54,15 +54,16 @@ class ResourceHolders(Protocol):
 
 
 class Gate(NamedTuple):
-    """A condition that can block a job. `is_shut` evaluates it, and `takers` finds the jobs that
-    must end before it opens. `takers` is None if only an operator or a new worker opens it."""
+    """A condition that can block a job. `is_closed` evaluates it, and `find_holders` finds the jobs
+    that must end before it opens. `find_holders` is None if only an operator or a new worker opens
+    it."""
 
-    is_shut: Callable[[Facts], bool]
-    takers: Callable[[ResourceHolders], Iterable[ExhaustedResource]] | None
+    is_closed: Callable[[Facts], bool]
+    find_holders: Callable[[ResourceHolders], Iterable[ExhaustedResource]] | None
 
 
 def _limit(kind: str) -> Callable[[ResourceHolders], Iterable[ExhaustedResource]]:
-    return lambda takers: takers.of_limit(kind)
+    return lambda holders: holders.of_limit(kind)
 
 
 # Pauses by an operator come first, so they are reported first.
@@ -84,7 +85,7 @@ GATES: dict[str, Gate] = {
 
 def blocking_gates(facts: Facts) -> Iterator[str]:
     """Yield the names of the gates that block the job."""
-    return (name for name, gate in GATES.items() if gate.is_shut(facts))
+    return (name for name, gate in GATES.items() if gate.is_closed(facts))
 
 
 @cache  # There are only a few hundred distinct facts, but there may be 10,000 queues to check.
@@ -92,13 +93,13 @@ def may_start(facts: Facts) -> bool:
     return next(blocking_gates(facts), None) is None
 
 
-def taken(facts: Facts, takers: ResourceHolders) -> Iterator[ExhaustedResource]:
+def exhausted_resources(facts: Facts, holders: ResourceHolders) -> Iterator[ExhaustedResource]:
     """Yield the resources that waiting jobs keep from this job.
 
     Yield nothing if a gate without holders, such as a pause, also blocks the job. Everything may be
     different by the time that gate opens.
     """
     gates = [GATES[name] for name in blocking_gates(facts)]
-    for gate in gates if all(gate.takers is not None for gate in gates) else ():
-        if gate.takers is not None:
-            yield from gate.takers(takers)
+    for gate in gates if all(gate.find_holders is not None for gate in gates) else ():
+        if gate.find_holders is not None:
+            yield from gate.find_holders(holders)

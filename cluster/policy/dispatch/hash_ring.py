@@ -16,7 +16,7 @@ POINTS = 4  # per worker
 PROBES = 8  # per key
 ID_BITS = 64
 RING_SIZE = 1 << (64 + ID_BITS)
-KNOWN_MAX = 10_000  # cached lookups
+CACHE_SIZE_MAX = 10_000  # cached lookups
 
 
 class Ring:
@@ -24,31 +24,31 @@ class Ring:
 
     def __init__(self) -> None:
         self._points: list[int] = []
-        self._known: dict[str, list[tuple[int, int]]] = {}
+        self._cache: dict[str, list[tuple[int, int]]] = {}
 
     def add(self, worker_id: int) -> None:
         for point in _points(worker_id):
             insort(self._points, point)
-        self._known.clear()
+        self._cache.clear()
 
     def remove(self, worker_id: int) -> None:
         for point in _points(worker_id):
             del self._points[bisect_left(self._points, point)]
-        self._known.clear()
+        self._cache.clear()
 
     def nearest(self, key: str) -> list[tuple[int, int]]:
         """Return (distance, worker id) for each probe of the key, the nearest first."""
-        found = self._known.get(key)
-        if found is None:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
-            found = self._known[key] = sorted(self._find(key))
-        return found
+        probes = self._cache.get(key)
+        if probes is None:
+            if len(self._cache) >= CACHE_SIZE_MAX:
+                self._cache.clear()
+            probes = self._cache[key] = sorted(self._find(key))
+        return probes
 
     def _find(self, key: str) -> Iterator[tuple[int, int]]:
         points = self._points
-        for place in _hashes(key, PROBES) if points else ():
-            probe = place << ID_BITS
+        for position in _hashes(key, PROBES) if points else ():
+            probe = position << ID_BITS
             at = bisect_left(points, probe)
             point = points[at if at < len(points) else 0]
             yield (point - probe) % RING_SIZE, point % (1 << ID_BITS)
@@ -59,4 +59,4 @@ def _hashes(text: str, count: int) -> tuple[int, ...]:
 
 
 def _points(worker_id: int) -> list[int]:
-    return [(place << ID_BITS) + worker_id for place in _hashes(f"w{worker_id}", POINTS)]
+    return [(position << ID_BITS) + worker_id for position in _hashes(f"w{worker_id}", POINTS)]

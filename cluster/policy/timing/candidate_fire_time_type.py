@@ -27,20 +27,20 @@ class Hit(NamedTuple):
     text: str = ""
 
 
-def merged(streams: Iterable[Iterator[Hit]]) -> Iterator[Hit]:
+def merge_hits(streams: Iterable[Iterator[Hit]]) -> Iterator[Hit]:
     """Merge sorted streams of hits. Hits at one instant become one, which runs if any of them
     does."""
-    last: Hit | None = None
+    pending: Hit | None = None
     for hit in merge(*streams, key=_at):
-        if last is None:
-            last = hit
-        elif last.at_ms != hit.at_ms:
-            yield last
-            last = hit
+        if pending is None:
+            pending = hit
+        elif pending.at_ms != hit.at_ms:
+            yield pending
+            pending = hit
         else:
-            last = _joined(last, hit)
-    if last is not None:
-        yield last
+            pending = _combine_hits(pending, hit)
+    if pending is not None:
+        yield pending
 
 
 def clock_text(local_s: int) -> str:
@@ -56,7 +56,7 @@ def _at(hit: Hit) -> int:
     return hit.at_ms
 
 
-def _joined(one: Hit, other: Hit) -> Hit:
+def _combine_hits(one: Hit, other: Hit) -> Hit:
     if one.reason or other.reason:
         return other if one.reason else one
     notes = (*one.notes, *(note for note in other.notes if note not in one.notes))

@@ -36,36 +36,36 @@ PAUSED, UNCOUNTED = "paused", "uncounted"
 
 Steps = Generator[None, None, None]
 Row = tuple[str, int, int, int]  # reason, first, last, how many
-DROPPED = {"skip": CATCHUP_SKIP, "one": MERGED, "all": BOUND}
+DROP_REASONS = {"skip": CATCHUP_SKIP, "one": MERGED, "all": BOUND}
 
 
-class Records:
+class MissedRecords:
     """Compresses missed occurrences into a few records of reason, first, last and count, by merging
     consecutive ones that have the same reason."""
 
-    __slots__ = ("_of_reason", "_rows")
+    __slots__ = ("_last_index_by_reason", "_rows")
 
     def __init__(self) -> None:
         self._rows: list[tuple[str, int, int, int]] = []
-        self._of_reason: dict[str, int] = {}
+        self._last_index_by_reason: dict[str, int] = {}
 
     def add(self, reason: str, first_ms: int, last_ms: int, count: int = 1) -> None:
         """Add a range of occurrences, which must be later than all that were added before."""
         rows = self._rows
-        place = len(rows) - 1
-        if place >= 0 and rows[place][0] != reason:
-            place = self._of_reason.get(reason, -1) if place + 1 >= RECORDS_MAX else -1
-        if place >= 0:
-            _, start_ms, _, before = rows[place]
-            rows[place] = (reason, start_ms, last_ms, before + count)
+        index = len(rows) - 1
+        if index >= 0 and rows[index][0] != reason:
+            index = self._last_index_by_reason.get(reason, -1) if index + 1 >= RECORDS_MAX else -1
+        if index >= 0:
+            _, start_ms, _, previous_count = rows[index]
+            rows[index] = (reason, start_ms, last_ms, previous_count + count)
         else:
-            self._of_reason[reason] = len(rows)
+            self._last_index_by_reason[reason] = len(rows)
             rows.append((reason, first_ms, last_ms, count))
 
     def take(self) -> list[tuple[str, int, int, int]]:
         """Remove and return all records of missed occurrences."""
         rows, self._rows = self._rows, []
-        self._of_reason = {}
+        self._last_index_by_reason = {}
         return rows
 
     def all(self) -> list[Missed]:
@@ -101,16 +101,16 @@ def decide(
     """
     if not may_omit(plan) and due[1] >= now_ms - ON_TIME_MS:
         # The common case, which is cheap: schedules with the same expression share a cached result.
-        following = next_occurrence(plan, schedule_id, due[0], calendars)
-        if following is None or following.fire_ms > now_ms:
-            return Decision([due[0]], [], [], following)
-    case = _DecisionBuilder(plan, schedule_id, now_ms, calendars, counted_max)
+        next_run = next_occurrence(plan, schedule_id, due[0], calendars)
+        if next_run is None or next_run.fire_ms > now_ms:
+            return Decision([due[0]], [], [], next_run)
+    builder = _DecisionBuilder(plan, schedule_id, now_ms, calendars, counted_max)
     if accounted_ms and may_omit(plan):
-        yield from case.omitted_between(accounted_ms, due[0])
-    case.occurs(*due)
-    following = yield from case.walk_on(due[0])
-    case.finish()
-    return Decision(case.launches, case.late, case.records.all(), following)
+        yield from builder.record_omitted_between(accounted_ms, due[0])
+    builder.add_occurrence(*due)
+    next_run = yield from builder.process_due(due[0])
+    builder.finish()
+    return Decision(builder.launches, builder.late, builder.records.all(), next_run)
 
 
 def skip_paused_occurrences(
@@ -125,10 +125,10 @@ def skip_paused_occurrences(
 
     Nothing is launched. Yields between steps, like `decide`.
     """
-    case = _DecisionBuilder(plan, schedule_id, now_ms, calendars, counted_max)
-    case.pause()
-    following = yield from case.walk_on(accounted_ms)
-    return Decision([], [], case.records.all(), following)
+    builder = _DecisionBuilder(plan, schedule_id, now_ms, calendars, counted_max)
+    builder.pause()
+    next_run = yield from builder.process_due(accounted_ms)
+    return Decision([], [], builder.records.all(), next_run)
 
 
 def is_interval(plan: Plan) -> bool:
@@ -146,14 +146,14 @@ class _DecisionBuilder:
     ) -> None:
         self.launches: list[int] = []
         self.late: list[int] = []
-        self.records = Records()
+        self.records = MissedRecords()
         self._plan = plan
         self._id = schedule_id
         self._now_ms = now_ms
         self._calendars = calendars
         self._counted_max = counted_max
         self._catchup_limit = {"skip": 0, "one": 1, "all": plan.catchup_max}[plan.catchup]
-        self._dropped = DROPPED[plan.catchup]
+        self._drop_reason = DROP_REASONS[plan.catchup]
         self._oldest_ms = now_ms - plan.catchup_window_ms
         self._on_time_ms = now_ms - ON_TIME_MS
         self._waiting: deque[Row] = deque()  # a row without a reason is one occurrence
@@ -161,12 +161,12 @@ class _DecisionBuilder:
 
     def pause(self) -> None:
         """Treat every occurrence as missed because of a pause."""
-        self._catchup_limit, self._dropped, self._oldest_ms = 0, PAUSED, 0
+        self._catchup_limit, self._drop_reason, self._oldest_ms = 0, PAUSED, 0
         self._on_time_ms = self._now_ms + 1
 
     # -- recording -------------------------------------------------------------------------------
 
-    def occurs(self, nominal_ms: int, fire_ms: int) -> None:
+    def add_occurrence(self, nominal_ms: int, fire_ms: int) -> None:
         """Classify the next due occurrence as on time, too old, or a candidate for catch-up."""
         if fire_ms >= self._on_time_ms:
             self._flush(0 if self._plan.catchup == "one" else self._catchup_limit)
@@ -176,7 +176,7 @@ class _DecisionBuilder:
         else:
             self._waiting.append(("", nominal_ms, nominal_ms, 1))
             self._waiting_runs += 1
-            self._shed(self._catchup_limit)
+            self._drop_oldest(self._catchup_limit)
 
     def finish(self) -> None:
         """Finish the decision after the last due occurrence."""
@@ -188,13 +188,14 @@ class _DecisionBuilder:
         else:
             self.records.add(*row)
 
-    def _take(self, ahead: Records) -> None:
-        for row in ahead.take():
+    def _record_omitted(self, pending_omissions: MissedRecords) -> None:
+        for row in pending_omissions.take():
             self._omit(row)
 
-    def _flush(self, kept: int) -> None:
-        """Mark the newest `kept` late occurrences for catch-up, and record the others as missed."""
-        self._shed(kept)
+    def _flush(self, keep_count: int) -> None:
+        """Mark the newest `keep_count` late occurrences for catch-up, and record the others as
+        missed."""
+        self._drop_oldest(keep_count)
         for row in self._waiting:
             if row[0]:
                 self.records.add(*row)
@@ -203,78 +204,80 @@ class _DecisionBuilder:
         self._waiting.clear()
         self._waiting_runs = 0
 
-    def _shed(self, kept: int) -> None:
-        """Record the oldest queued occurrences as missed, until only `kept` remain."""
+    def _drop_oldest(self, keep_count: int) -> None:
+        """Record the oldest queued occurrences as missed, until only `keep_count` remain."""
         waiting = self._waiting
-        while waiting and (self._waiting_runs > kept or waiting[0][0]):
-            reason, *where = waiting.popleft()
+        while waiting and (self._waiting_runs > keep_count or waiting[0][0]):
+            reason, *span = waiting.popleft()
             self._waiting_runs -= not reason
-            self.records.add(reason or self._dropped, *where)
+            self.records.add(reason or self._drop_reason, *span)
 
     # -- walking ---------------------------------------------------------------------------------
 
-    def omitted_between(self, after_ms: int, before_ms: int) -> Steps:
+    def record_omitted_between(self, after_ms: int, before_ms: int) -> Steps:
         """Record the instants that the plan omits between two times."""
-        coming = walk_in_steps(self._plan, self._id, after_ms, self._calendars)
-        for steps, what in enumerate(coming):
-            if what is None:
+        instants = walk_in_steps(self._plan, self._id, after_ms, self._calendars)
+        for steps, instant in enumerate(instants):
+            if instant is None:
                 yield
                 continue
-            if what.nominal_ms >= before_ms:
+            if instant.nominal_ms >= before_ms:
                 return
             if steps >= self._counted_max:
-                self.records.add(UNCOUNTED, what.nominal_ms, before_ms - 1)
+                self.records.add(UNCOUNTED, instant.nominal_ms, before_ms - 1)
                 return
-            if isinstance(what, Omitted):
-                self.records.add(what.reason, what.nominal_ms, what.nominal_ms)
+            if isinstance(instant, Omitted):
+                self.records.add(instant.reason, instant.nominal_ms, instant.nominal_ms)
             yield
 
-    def walk_on(self, after_ms: int) -> Generator[None, None, Occurrence | None]:
+    def process_due(self, after_ms: int) -> Generator[None, None, Occurrence | None]:
         """Process the due occurrences after `after_ms`, and return the first that is not due."""
         if is_interval(self._plan):
-            after_ms = self._divide(after_ms)
-        steps, ahead = 0, Records()  # omitted, but perhaps in the future
+            after_ms = self._count_by_division(after_ms)
+        steps, pending_omissions = 0, MissedRecords()  # omitted, but perhaps in the future
         while True:
-            for what in walk_in_steps(self._plan, self._id, after_ms, self._calendars):
+            for instant in walk_in_steps(self._plan, self._id, after_ms, self._calendars):
                 yield
-                if what is None:
+                if instant is None:
                     continue
-                if isinstance(what, Omitted):
-                    ahead.add(what.reason, what.nominal_ms, what.nominal_ms)
-                    if what.nominal_ms > self._now_ms:
-                        return (yield from self._search(what.nominal_ms, ahead))
-                elif what.fire_ms > self._now_ms:
-                    return what
+                if isinstance(instant, Omitted):
+                    pending_omissions.add(instant.reason, instant.nominal_ms, instant.nominal_ms)
+                    if instant.nominal_ms > self._now_ms:
+                        return (yield from self._find_next(instant.nominal_ms, pending_omissions))
+                elif instant.fire_ms > self._now_ms:
+                    return instant
                 else:
-                    self._take(ahead)
-                    self.occurs(what.nominal_ms, what.fire_ms)
-                steps += what.nominal_ms <= self._now_ms
+                    self._record_omitted(pending_omissions)
+                    self.add_occurrence(instant.nominal_ms, instant.fire_ms)
+                steps += instant.nominal_ms <= self._now_ms
                 if steps == self._counted_max:
                     steps += 1  # Leap only once.
                     break
             else:
-                self._take(ahead)
+                self._record_omitted(pending_omissions)
                 return None
-            self._take(ahead)
-            after_ms = yield from self._leap(what.nominal_ms)
+            self._record_omitted(pending_omissions)
+            after_ms = yield from self._skip_uncounted(instant.nominal_ms)
 
-    def _search(self, after_ms: int, ahead: Records) -> Generator[None, None, Occurrence | None]:
+    def _find_next(
+        self, after_ms: int, pending_omissions: MissedRecords
+    ) -> Generator[None, None, Occurrence | None]:
         """Find the next occurrence once nothing more is due.
 
         Future omitted instants are skipped, because the next launch records them. If no occurrence
         is left, they are recorded now.
         """
-        following = yield from search(self._plan, self._id, after_ms, self._calendars)
-        if following is None:
+        next_run = yield from search(self._plan, self._id, after_ms, self._calendars)
+        if next_run is None:
             omitted = walk(self._plan, self._id, after_ms, self._calendars)
-            for what in islice(omitted, self._counted_max):
-                if isinstance(what, Omitted):
-                    ahead.add(what.reason, what.nominal_ms, what.nominal_ms)
+            for instant in islice(omitted, self._counted_max):
+                if isinstance(instant, Omitted):
+                    pending_omissions.add(instant.reason, instant.nominal_ms, instant.nominal_ms)
                 yield
-            self._take(ahead)
-        return following
+            self._record_omitted(pending_omissions)
+        return next_run
 
-    def _divide(self, after_ms: int) -> int:
+    def _count_by_division(self, after_ms: int) -> int:
         """Count an interval's missed occurrences by division, except for the newest ones. Return
         the time up to which they are counted."""
         plan, trigger = self._plan, self._plan.triggers[0]
@@ -284,36 +287,36 @@ class _DecisionBuilder:
         count = (newest_ms - after_ms) // every_ms - self._catchup_limit - 1
         if count < INTERVALS_MIN or (after_ms - trigger.anchor_ms) % every_ms:
             return after_ms
-        self._shed(0)
+        self._drop_oldest(0)
         too_old = min(max(-(-(self._oldest_ms - after_ms) // every_ms) - 1, 0), count)
         edge_ms, last_ms = after_ms + too_old * every_ms, after_ms + count * every_ms
         if too_old:
             self.records.add(TOO_OLD, after_ms + every_ms, edge_ms, too_old)
         if count > too_old:
-            self.records.add(self._dropped, edge_ms + every_ms, last_ms, count - too_old)
+            self.records.add(self._drop_reason, edge_ms + every_ms, last_ms, count - too_old)
         return last_ms
 
-    def _leap(self, after_ms: int) -> Generator[None, None, int]:
+    def _skip_uncounted(self, after_ms: int) -> Generator[None, None, int]:
         """Skip occurrences that are too many to count, and return the time from which to continue.
 
         The search goes backwards from now until enough occurrences for the catch-up are left. The
         skipped range is recorded as uncounted.
         """
         first = next(iter(walk(self._plan, self._id, after_ms, self._calendars)), None)
-        back_ms = PROBE_MS + self._plan.jitter_ms
-        while first is not None and (start_ms := self._now_ms - back_ms) >= first.nominal_ms:
+        lookback_ms = PROBE_MS + self._plan.jitter_ms
+        while first is not None and (start_ms := self._now_ms - lookback_ms) >= first.nominal_ms:
             runs = steps = 0
-            for what in walk_in_steps(self._plan, self._id, start_ms, self._calendars):
+            for instant in walk_in_steps(self._plan, self._id, start_ms, self._calendars):
                 yield
-                if what is None:
+                if instant is None:
                     continue
                 steps += 1
-                runs += isinstance(what, Occurrence)
-                if what.nominal_ms > self._now_ms or steps > self._counted_max:
+                runs += isinstance(instant, Occurrence)
+                if instant.nominal_ms > self._now_ms or steps > self._counted_max:
                     break
             if runs > self._catchup_limit or steps > self._counted_max:
-                self._shed(0)
+                self._drop_oldest(0)
                 self.records.add(UNCOUNTED, first.nominal_ms, start_ms)
                 return start_ms
-            back_ms *= 4
+            lookback_ms *= 4
         return after_ms

@@ -16,9 +16,14 @@ from zlib import crc32
 from msgspec import Struct, structs
 
 from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text
-from cluster.policy.timing.schedule_time_windows import closes_at_s, is_open, opens_at_s, within
-from cluster.policy.timing.skip_or_move_on_holidays import Calendars, named_days, observed
-from cluster.policy.timing.trigger_times import Hits, named, next_every_ms
+from cluster.policy.timing.schedule_time_windows import (
+    apply_windows,
+    closes_at_s,
+    is_open,
+    opens_at_s,
+)
+from cluster.policy.timing.skip_or_move_on_holidays import Calendars, apply_holidays, holidays_of
+from cluster.policy.timing.trigger_times import HitSource, next_every_ms, trigger_hits
 from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.parsing.cron.days import DAY_S, YEARS_MAX, next_day
 from quorate.wire.parsing.cron.errors import GaveUp
@@ -27,7 +32,7 @@ from quorate.wire.parsing.cron.zones import Zone, local_text, zone
 
 DAYS_MAX = 366  # The most days that `resume_ms` skips in one jump.
 
-CACHE_ENGINES_MAX = 4096
+CACHE_PIPELINES_MAX = 4096
 CACHE_NEXT_MAX = 16_384
 STEPS_MAX = 100_000  # instants examined per search: a second or two, for unusual plans only
 HORIZON_MS = (
@@ -74,19 +79,24 @@ def _excluded_until_s(plan: Plan, tz: Zone, at_s: int, hash_id: str) -> int:
     stretch = next(tz.stretches(at_s))
     day = (at_s + stretch.offset_s) // DAY_S
     from_s, until_s = day * DAY_S - stretch.offset_s, (day + 1) * DAY_S - stretch.offset_s
-    last = (next(tz.stretches(from_s - DAY_S)).end_s - until_s) // DAY_S + day - 1
+    last_day = (next(tz.stretches(from_s - DAY_S)).end_s - until_s) // DAY_S + day - 1
     exceptions = [parse(trigger.cron, hash_id) for trigger in plan.unless if trigger.cron]
     for exception in exceptions:
         if (
-            day <= last
+            day <= last_day
             and next_day(exception.days, day) == day
             and all(_covers(exception, trigger, hash_id) for trigger in plan.triggers)
         ):
-            upto = range(day + 1, min(last, day + DAYS_MAX) + 1)
-            after = next(
-                (each for each in upto if next_day(exception.days, each) != each), upto.stop
+            later_days = range(day + 1, min(last_day, day + DAYS_MAX) + 1)
+            first_free_day = next(
+                (
+                    later_day
+                    for later_day in later_days
+                    if next_day(exception.days, later_day) != later_day
+                ),
+                later_days.stop,
             )
-            return after * DAY_S - stretch.offset_s
+            return first_free_day * DAY_S - stretch.offset_s
     return 0
 
 
@@ -145,43 +155,45 @@ def walk(
 ) -> Iterator[Occurrence | Omitted]:
     """Lazily yield all occurrences and omitted instants strictly after `after_ms`, in order."""
     return (
-        what for what in walk_in_steps(plan, schedule_id, after_ms, calendars) if what is not None
+        instant
+        for instant in walk_in_steps(plan, schedule_id, after_ms, calendars)
+        if instant is not None
     )
 
 
 def walk_in_steps(
-    plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars, *, jumps: bool = False
+    plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars, *, skip_omitted: bool = False
 ) -> Iterator[Occurrence | Omitted | None]:
     """Iterate like `walk`, but also yield None during long searches, so that other tasks can run.
 
     Such a search happens for a run with jitter, which needs the time of the following run. With
-    `jumps`, most omitted instants are skipped, and the walk ends if no run comes within
+    `skip_omitted`, most omitted instants are skipped, and the walk ends if no run comes within
     HORIZON_MS.
     """
-    waiting: Hit | None = None
-    engine, run_ms = _engine_of(plan, schedule_id, calendars), after_ms
-    hits = _bounded(plan, engine, after_ms)
+    pending_hit: Hit | None = None
+    pipeline, run_ms = _pipeline_of(plan, schedule_id, calendars), after_ms
+    hits = _bounded(plan, pipeline, after_ms)
     while (hit := next(hits, None)) is not None:
-        if waiting is not None:
+        if pending_hit is not None:
             # An omitted hit does not bound the jitter, and omissions may last for months.
             following_ms = None if hit.reason else hit.at_ms
-            yield (yield from _jittered(plan, schedule_id, waiting, following_ms, calendars))
-            waiting = None
+            yield (yield from _jittered(plan, schedule_id, pending_hit, following_ms, calendars))
+            pending_hit = None
         if not hit.reason:
             run_ms = hit.at_ms
-        elif jumps:
+        elif skip_omitted:
             if hit.at_ms > run_ms + HORIZON_MS:
                 return
             from_ms = resume_ms(plan, zone(plan.timezone), hit, _key(plan, schedule_id)[1])
-            hits = _bounded(plan, engine, from_ms) if from_ms > hit.at_ms else hits
+            hits = _bounded(plan, pipeline, from_ms) if from_ms > hit.at_ms else hits
         if hit.reason:
             yield Omitted(hit.at_ms, hit.reason, hit.text)
         elif plan.jitter_ms:
-            waiting = hit
+            pending_hit = hit
         else:
             yield Occurrence(hit.at_ms, hit.at_ms, hit.notes)
-    if waiting is not None:
-        yield (yield from _jittered(plan, schedule_id, waiting, None, calendars))
+    if pending_hit is not None:
+        yield (yield from _jittered(plan, schedule_id, pending_hit, None, calendars))
 
 
 def next_occurrence(
@@ -195,13 +207,13 @@ def next_occurrence(
         at_ms = next_every_ms(plan.triggers[0].anchor_ms, plan.triggers[0].every_ms, after_ms)
         return Occurrence(at_ms, at_ms)
     key = _key(plan, schedule_id)
-    holidays = named_days(plan, calendars)
-    hit = _next(*key, holidays, after_ms)
+    holidays = holidays_of(plan, calendars)
+    hit = _next_hit(*key, holidays, after_ms)
     if hit is None:
         return None
     if not plan.jitter_ms:
         return Occurrence(hit.at_ms, hit.at_ms, hit.notes)
-    return _finished(_jittered(plan, schedule_id, hit, None, calendars))
+    return _run_to_end(_jittered(plan, schedule_id, hit, None, calendars))
 
 
 def may_omit(plan: Plan) -> bool:
@@ -223,7 +235,7 @@ def search(
     further."""
     key = _key(plan, schedule_id)
     until_ms = after_ms + HORIZON_MS
-    hit = yield from _search(*key, named_days(plan, calendars), after_ms, until_ms, SEARCHED_MAX)
+    hit = yield from _search(*key, holidays_of(plan, calendars), after_ms, until_ms, SEARCHED_MAX)
     if hit is None:
         return None
     return (yield from _jittered(plan, schedule_id, hit, None, calendars))
@@ -239,12 +251,14 @@ def interval_start(
     earlier occurrence, if the caller knows one.
     """
     try:
-        return (yield from _previous(plan, schedule_id, nominal_ms, calendars, guess_ms))
+        return (
+            yield from _previous_occurrence_ms(plan, schedule_id, nominal_ms, calendars, guess_ms)
+        )
     except GaveUp:
         return nominal_ms  # The plan omits too many instants in a row. The run still starts.
 
 
-def _previous(
+def _previous_occurrence_ms(
     plan: Plan, schedule_id: str, nominal_ms: int, calendars: Calendars, guess_ms: int
 ) -> Steps[int]:
     """Return the time of the schedule's last occurrence before `nominal_ms`. Plans can only be
@@ -256,7 +270,7 @@ def _previous(
         """Return the first occurrence between `after_ms` and `nominal_ms`, or 0."""
         yield
         if may_omit(unbounded):
-            key, holidays = _key(unbounded, schedule_id), named_days(plan, calendars)
+            key, holidays = _key(unbounded, schedule_id), holidays_of(plan, calendars)
             hit = yield from _search(*key, holidays, after_ms, nominal_ms, SEARCHED_MAX)
             at_ms = hit.at_ms if hit is not None else 0
         else:
@@ -280,14 +294,14 @@ def _previous(
 
 
 @lru_cache(maxsize=CACHE_NEXT_MAX)
-def _next(plan: Plan, hash_id: str, holidays: frozenset[int], after_ms: int) -> Hit | None:
+def _next_hit(plan: Plan, hash_id: str, holidays: frozenset[int], after_ms: int) -> Hit | None:
     """Return the next candidate fire time after `after_ms` that no holiday, window or other rule
     omits. Schedules with the same plan share the cached result."""
     until_ms = after_ms + HORIZON_MS
-    return _finished(_search(plan, hash_id, holidays, after_ms, until_ms, STEPS_MAX))
+    return _run_to_end(_search(plan, hash_id, holidays, after_ms, until_ms, STEPS_MAX))
 
 
-def _finished(work: Steps[T]) -> T:
+def _run_to_end(work: Steps[T]) -> T:
     while True:
         try:
             next(work)
@@ -306,9 +320,9 @@ def _search(
 ) -> Steps[Hit | None]:
     """Return the first candidate fire time after `after_ms` that no rule omits, or None if there is
     none up to `until_ms`."""
-    engine = _engine(plan, hash_id, holidays)
+    pipeline = _pipeline(plan, hash_id, holidays)
     tz = zone(plan.timezone)
-    hits = _bounded(plan, engine, after_ms)
+    hits = _bounded(plan, pipeline, after_ms)
     for _ in range(steps_max):
         hit = next(hits, None)
         if hit is None or not hit.reason:
@@ -317,12 +331,12 @@ def _search(
             return None
         from_ms = resume_ms(plan, tz, hit, hash_id)
         if from_ms > hit.at_ms:
-            hits = _bounded(plan, engine, from_ms)
+            hits = _bounded(plan, pipeline, from_ms)
         yield
     raise GaveUp(f"none of the schedule's next {steps_max} planned times leads to a run")
 
 
-def _bounded(plan: Plan, hits: Hits, after_ms: int) -> Iterator[Hit]:
+def _bounded(plan: Plan, hits: HitSource, after_ms: int) -> Iterator[Hit]:
     """Yield the candidate fire times within the plan's [start, end), at most one per instant."""
     last_ms = after_ms = max(after_ms, plan.start_ms - 1)
     for hit in hits(after_ms):
@@ -333,17 +347,17 @@ def _bounded(plan: Plan, hits: Hits, after_ms: int) -> Iterator[Hit]:
             yield hit
 
 
-def _engine_of(plan: Plan, schedule_id: str, calendars: Calendars) -> Hits:
-    holidays = named_days(plan, calendars)
-    return _engine(*_key(plan, schedule_id), holidays)
+def _pipeline_of(plan: Plan, schedule_id: str, calendars: Calendars) -> HitSource:
+    holidays = holidays_of(plan, calendars)
+    return _pipeline(*_key(plan, schedule_id), holidays)
 
 
-@lru_cache(maxsize=CACHE_ENGINES_MAX)
-def _engine(plan: Plan, hash_id: str, holidays: frozenset[int]) -> Hits:
+@lru_cache(maxsize=CACHE_PIPELINES_MAX)
+def _pipeline(plan: Plan, hash_id: str, holidays: frozenset[int]) -> HitSource:
     tz = zone(plan.timezone)
-    hits = named(plan, hash_id)
-    hits = observed(plan, tz, holidays, hits)
-    hits = within(plan, tz, hits)
+    hits = trigger_hits(plan, hash_id)
+    hits = apply_holidays(plan, tz, holidays, hits)
+    hits = apply_windows(plan, tz, hits)
     return outside_blackouts(plan, tz, hits)
 
 
@@ -352,13 +366,13 @@ def _cache_key(plan: Plan) -> tuple[Plan, bool]:
     """Return the plan without jitter and catch-up settings, as a cache key, and whether its
     instants depend on the schedule's id."""
     crons = [trigger.cron for trigger in (*plan.triggers, *plan.unless) if trigger.cron]
-    hashed = any(map(depends_on_id, crons))
-    return structs.replace(plan, jitter_ms=0, catchup="one", catchup_max=1), hashed
+    uses_id = any(map(depends_on_id, crons))
+    return structs.replace(plan, jitter_ms=0, catchup="one", catchup_max=1), uses_id
 
 
 def _key(plan: Plan, schedule_id: str) -> tuple[Plan, str]:
-    bare, hashed = _cache_key(plan)
-    return bare, schedule_id if hashed else ""
+    base_plan, uses_id = _cache_key(plan)
+    return base_plan, schedule_id if uses_id else ""
 
 
 def _is_interval(plan: Plan) -> bool:
@@ -385,12 +399,14 @@ def _jittered(
     if at_ms > hit.at_ms:
         notes = (
             *notes,
-            Note("jitter", f"{_span(at_ms - hit.at_ms)} later than planned, by its jitter"),
+            Note(
+                "jitter", f"{_duration_text(at_ms - hit.at_ms)} later than planned, by its jitter"
+            ),
         )
     return Occurrence(hit.at_ms, at_ms, notes)
 
 
-def _span(length_ms: int) -> str:
+def _duration_text(length_ms: int) -> str:
     minutes, seconds = divmod(round(length_ms / 1000), 60)
     return f"{minutes} min {seconds} s" if minutes else f"{length_ms / 1000:.3g} s"
 
@@ -399,18 +415,18 @@ def _next_run_ms(
     plan: Plan, schedule_id: str, after_ms: int, until_ms: int, calendars: Calendars
 ) -> Steps[int | None]:
     """Return the time of the next run, or None. The search may stop at `until_ms`."""
-    key, holidays = _key(plan, schedule_id), named_days(plan, calendars)
+    key, holidays = _key(plan, schedule_id), holidays_of(plan, calendars)
     try:
         if may_omit(plan):
             hit = yield from _search(*key, holidays, after_ms, until_ms, STEPS_MAX)
         else:
-            hit = _next(*key, holidays, after_ms)
+            hit = _next_hit(*key, holidays, after_ms)
     except GaveUp:
         return None  # No run comes soon.
     return hit.at_ms if hit is not None else None
 
 
-def outside_blackouts(plan: Plan, tz: Zone, hits: Hits) -> Hits:
+def outside_blackouts(plan: Plan, tz: Zone, hits: HitSource) -> HitSource:
     """Wrap a source of candidate fire times so that those inside a blackout are marked as omitted.
     A blackout is a period in which a schedule launches nothing, whatever its triggers say."""
     if not plan.blackouts and not plan.blackout_windows:

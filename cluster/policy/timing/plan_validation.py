@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import structs
 
 from cluster.policy.timing.occurrence_iterator import next_occurrence
-from cluster.policy.timing.schedule_time_windows import OUTSIDE
+from cluster.policy.timing.schedule_time_windows import OUTSIDE_CHOICES
 from cluster.policy.timing.skip_or_move_on_holidays import ON_HOLIDAY, Calendars
 from cluster.policy.timing.trigger_times import GAPS, REPEATS
 from cluster.schedule_timing_types import Plan, Span, Trigger, Window
@@ -29,36 +29,36 @@ ALL_WEEKDAYS = tuple(range(7))
 def check(plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars) -> Plan:
     """Validate a plan and return it in normalised form. Raises TimingError."""
     zone(plan.timezone)
-    _choices(plan)
+    _check_choices(plan)
     plan = structs.replace(
         plan,
-        triggers=_triggers(plan.triggers, schedule_id, "/any_of"),
-        unless=_triggers(plan.unless, schedule_id, "/except"),
-        calendars=_calendars(plan.calendars, calendars),
-        windows=_windows(plan.windows, "/windows"),
-        blackout_windows=_windows(plan.blackout_windows, "/blackouts"),
-        blackouts=_spans(plan.blackouts),
+        triggers=_checked_triggers(plan.triggers, schedule_id, "/any_of"),
+        unless=_checked_triggers(plan.unless, schedule_id, "/except"),
+        calendars=_checked_calendars(plan.calendars, calendars),
+        windows=_checked_windows(plan.windows, "/windows"),
+        blackout_windows=_checked_windows(plan.blackout_windows, "/blackouts"),
+        blackouts=_checked_blackouts(plan.blackouts),
     )
     if not plan.triggers:
         raise TimingError(
             "the schedule does not say when it fires: give a schedule, every_seconds or at"
         )
-    _bounds(plan)
+    _check_bounds(plan)
     try:
         first = next_occurrence(plan, schedule_id, now_ms, calendars)
     except GaveUp as gave_up:
-        raise _too_sparse(plan, gave_up) from None
+        raise _too_sparse_error(plan, gave_up) from None
     if first is None:
         raise _never_fires_error(plan, now_ms)
     return plan
 
 
-def _choices(plan: Plan) -> None:
+def _check_choices(plan: Plan) -> None:
     for value, choices, field in (
         (plan.gap, GAPS, "/dst/gap"),
         (plan.repeat, REPEATS, "/dst/overlap"),
         (plan.on_holiday, ON_HOLIDAY, "/on_holiday"),
-        (plan.outside, OUTSIDE, "/outside_window"),
+        (plan.outside, OUTSIDE_CHOICES, "/outside_window"),
         (plan.catchup, CATCHUPS, "/catchup"),
     ):
         if value not in choices:
@@ -72,7 +72,7 @@ def _choices(plan: Plan) -> None:
         )
 
 
-def _bounds(plan: Plan) -> None:
+def _check_bounds(plan: Plan) -> None:
     if plan.end_ms and plan.end_ms <= plan.start_ms:
         raise TimingError(
             "end_at is not after start_at, so the schedule could never fire", "/end_at"
@@ -87,19 +87,21 @@ def _bounds(plan: Plan) -> None:
         )
 
 
-def _triggers(triggers: tuple[Trigger, ...], schedule_id: str, field: str) -> tuple[Trigger, ...]:
+def _checked_triggers(
+    triggers: tuple[Trigger, ...], schedule_id: str, field: str
+) -> tuple[Trigger, ...]:
     if len(triggers) > TRIGGERS_MAX:
         raise TimingError(
             f"a schedule can list at most {TRIGGERS_MAX} triggers in `any_of` or in `except`", field
         )
-    alone = field == "/any_of" and len(triggers) == 1
+    is_single = field == "/any_of" and len(triggers) == 1
     return tuple(
-        _trigger(trigger, schedule_id, "" if alone else f"{field}/{place}")
-        for place, trigger in enumerate(triggers)
+        _checked_trigger(trigger, schedule_id, "" if is_single else f"{field}/{index}")
+        for index, trigger in enumerate(triggers)
     )
 
 
-def _trigger(trigger: Trigger, schedule_id: str, field: str) -> Trigger:
+def _checked_trigger(trigger: Trigger, schedule_id: str, field: str) -> Trigger:
     if (trigger.cron != "") + (trigger.every_ms > 0) + (trigger.at_ms != ()) != 1:
         raise TimingError(
             "give exactly one of schedule, every_seconds and at to say when the schedule fires",
@@ -122,28 +124,30 @@ def _trigger(trigger: Trigger, schedule_id: str, field: str) -> Trigger:
     return structs.replace(trigger, at_ms=tuple(sorted(set(trigger.at_ms))))
 
 
-def _calendars(names: tuple[str, ...], calendars: Calendars) -> tuple[str, ...]:
+def _checked_calendars(names: tuple[str, ...], calendars: Calendars) -> tuple[str, ...]:
     if len(names) > CALENDARS_MAX:
         raise TimingError(
             f"at most {CALENDARS_MAX} calendars can be named in one schedule", "/calendars"
         )
-    for place, name in enumerate(names):
+    for index, name in enumerate(names):
         if name not in calendars:
-            known = ", ".join(sorted(calendars)[:5]) or "the cluster has no calendars yet"
+            existing_names = ", ".join(sorted(calendars)[:5]) or "the cluster has no calendars yet"
             raise TimingError(
-                f"there is no calendar {name!r} ({known}): create it first",
-                f"/calendars/{place}",
+                f"there is no calendar {name!r} ({existing_names}): create it first",
+                f"/calendars/{index}",
             )
     return tuple(dict.fromkeys(names))
 
 
-def _windows(windows: tuple[Window, ...], field: str) -> tuple[Window, ...]:
+def _checked_windows(windows: tuple[Window, ...], field: str) -> tuple[Window, ...]:
     if len(windows) > WINDOWS_MAX:
         raise TimingError(f"at most {WINDOWS_MAX} windows fit into one schedule", field)
-    return tuple(_window(window, f"{field}/{place}") for place, window in enumerate(windows))
+    return tuple(
+        _checked_window(window, f"{field}/{index}") for index, window in enumerate(windows)
+    )
 
 
-def _window(window: Window, field: str) -> Window:
+def _checked_window(window: Window, field: str) -> Window:
     if window.start_s >= DAY_S:
         raise TimingError("a window must open between 00:00 and 23:59", f"{field}/from")
     if window.end_s > DAY_S:
@@ -162,20 +166,20 @@ def _window(window: Window, field: str) -> Window:
     return structs.replace(window, weekdays=() if weekdays == ALL_WEEKDAYS else weekdays)
 
 
-def _spans(spans: tuple[Span, ...]) -> tuple[Span, ...]:
+def _checked_blackouts(spans: tuple[Span, ...]) -> tuple[Span, ...]:
     """Validate blackout spans, and return them sorted with overlapping ones merged."""
     if len(spans) > SPANS_MAX:
         raise TimingError(f"at most {SPANS_MAX} blackouts fit into one schedule", "/blackouts")
-    joined: list[Span] = []
-    for place, span in enumerate(spans):
+    merged: list[Span] = []
+    for index, span in enumerate(spans):
         if span.until_ms <= span.from_ms:
-            raise TimingError("this blackout must end after it starts", f"/blackouts/{place}/to")
+            raise TimingError("this blackout must end after it starts", f"/blackouts/{index}/to")
     for span in sorted(spans, key=lambda span: span.from_ms):
-        if joined and span.from_ms <= joined[-1].until_ms:
-            joined[-1] = Span(joined[-1].from_ms, max(joined[-1].until_ms, span.until_ms))
+        if merged and span.from_ms <= merged[-1].until_ms:
+            merged[-1] = Span(merged[-1].from_ms, max(merged[-1].until_ms, span.until_ms))
         else:
-            joined.append(span)
-    return tuple(joined)
+            merged.append(span)
+    return tuple(merged)
 
 
 def _never_fires_error(plan: Plan, now_ms: int) -> TimingError:
@@ -197,7 +201,7 @@ def _never_fires_error(plan: Plan, now_ms: int) -> TimingError:
     )
 
 
-def _too_sparse(plan: Plan, gave_up: GaveUp) -> TimingError:
+def _too_sparse_error(plan: Plan, gave_up: GaveUp) -> TimingError:
     restrictions = _restrictions(plan)
     names = " and ".join(name for _, name in restrictions)
     return TimingError(

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text, day_text
-from cluster.policy.timing.trigger_times import Hits
+from cluster.policy.timing.trigger_times import HitSource
 from cluster.schedule_timing_types import Plan, Window
 from quorate.wire.parsing.cron.days import DAY_S, weekday
 from quorate.wire.parsing.cron.zones import Zone
 
-OUTSIDE = ("defer", "skip")
+OUTSIDE_CHOICES = ("defer", "skip")
 OFF_PEAK = Window(22 * 3600, 6 * 3600)
 DAYS_AHEAD_MAX = 8  # a window opens at least once a week
-SEARCHED_S = 60 * DAY_S  # search limit, in case clock changes skip a window
+SEARCH_LIMIT_S = 60 * DAY_S  # search limit, in case clock changes skip a window
 
 
 def is_open(windows: tuple[Window, ...], local_s: int) -> bool:
     day, second = divmod(local_s, DAY_S)
-    return any(_holds(window, day, second) for window in windows)
+    return any(_contains(window, day, second) for window in windows)
 
 
 def next_opening_s(windows: tuple[Window, ...], local_s: int) -> int | None:
@@ -39,7 +39,7 @@ def opens_at_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int | None:
         if stretch.start_s > at_s and is_open(windows, stretch.start_s + stretch.offset_s):
             return stretch.start_s
         opening_s = next_opening_s(windows, max(at_s, stretch.start_s) + stretch.offset_s)
-        if opening_s is None or stretch.start_s > at_s + SEARCHED_S:
+        if opening_s is None or stretch.start_s > at_s + SEARCH_LIMIT_S:
             return None
         if opening_s - stretch.offset_s < stretch.end_s:
             return opening_s - stretch.offset_s
@@ -58,7 +58,7 @@ def closes_at_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int:
     closings = [
         (day + (window.end_s <= window.start_s <= second)) * DAY_S + window.end_s
         for window in windows
-        if _holds(window, day, second)
+        if _contains(window, day, second)
     ]
     return min(max(closings, default=local_s) - stretch.offset_s, stretch.end_s)
 
@@ -81,7 +81,7 @@ def closed_since_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int:
     return at_s - DAYS_AHEAD_MAX * DAY_S
 
 
-def within(plan: Plan, tz: Zone, hits: Hits) -> Hits:
+def apply_windows(plan: Plan, tz: Zone, hits: HitSource) -> HitSource:
     """Wrap a source of candidate fire times so that those outside the schedule's time windows are
     skipped or deferred."""
     if not plan.windows:
@@ -104,7 +104,7 @@ def _drop_outside_windows(
 
 
 def _defer_outside_windows(
-    windows: tuple[Window, ...], tz: Zone, hits: Hits, after_ms: int
+    windows: tuple[Window, ...], tz: Zone, hits: HitSource, after_ms: int
 ) -> Iterator[Hit]:
     """Yield candidate fire times, deferring those outside the windows to the next opening.
 
@@ -139,24 +139,24 @@ def _next_opening(
     local_s = tz.local_s(hit.at_ms // 1000)
     if hit.reason or is_open(windows, local_s):
         return hit.at_ms, None
-    runs_s = opens_at_s(windows, tz, hit.at_ms // 1000)
-    if runs_s is None:
+    run_at_s = opens_at_s(windows, tz, hit.at_ms // 1000)
+    if run_at_s is None:
         return None, None
-    opening_s = tz.local_s(runs_s)
+    opening_s = tz.local_s(run_at_s)
     planned, opens = clock_text(local_s), clock_text(opening_s)
     if opening_s // DAY_S != local_s // DAY_S:
         planned, opens = f"{planned} on {day_text(local_s)}", f"{opens} on {day_text(opening_s)}"
     text = f"{planned} is outside the windows, runs at {opens}"
-    return runs_s * 1000, Note("deferred", text)
+    return run_at_s * 1000, Note("deferred", text)
 
 
-def _holds(window: Window, day: int, second: int) -> bool:
+def _contains(window: Window, day: int, second: int) -> bool:
     if window.end_s > window.start_s:
-        return window.start_s <= second < window.end_s and _on(window, day)
-    return (second >= window.start_s and _on(window, day)) or (
-        second < window.end_s and _on(window, day - 1)
+        return window.start_s <= second < window.end_s and _opens_on(window, day)
+    return (second >= window.start_s and _opens_on(window, day)) or (
+        second < window.end_s and _opens_on(window, day - 1)
     )
 
 
-def _on(window: Window, day: int) -> bool:
+def _opens_on(window: Window, day: int) -> bool:
     return not window.weekdays or weekday(day) in window.weekdays

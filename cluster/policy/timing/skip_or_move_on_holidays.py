@@ -12,8 +12,14 @@ from functools import lru_cache
 
 from msgspec import Struct
 
-from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text, day_text, merged
-from cluster.policy.timing.trigger_times import Hits
+from cluster.policy.timing.candidate_fire_time_type import (
+    Hit,
+    Note,
+    clock_text,
+    day_text,
+    merge_hits,
+)
+from cluster.policy.timing.trigger_times import HitSource
 from cluster.schedule_timing_types import Plan
 from quorate.wire.parsing.cron.days import DAY_S, SATURDAY, weekday
 from quorate.wire.parsing.cron.zones import END_S, Zone
@@ -37,7 +43,7 @@ class Group(Struct, frozen=True):
     target: int | None
 
 
-def named_days(plan: Plan, calendars: Calendars) -> frozenset[int]:
+def holidays_of(plan: Plan, calendars: Calendars) -> frozenset[int]:
     """Return the holidays of all calendars of a plan. `check` has verified that they exist."""
     if not plan.calendars:
         return frozenset()
@@ -50,48 +56,52 @@ def _union(calendars: tuple[frozenset[int], ...]) -> frozenset[int]:
     return frozenset().union(*calendars)
 
 
-def observed(plan: Plan, tz: Zone, holidays: frozenset[int], hits: Hits) -> Hits:
+def apply_holidays(plan: Plan, tz: Zone, holidays: frozenset[int], hits: HitSource) -> HitSource:
     """Wrap a source of candidate fire times so that those on holidays are kept, skipped or moved,
     as the plan says."""
     if plan.on_holiday == "run" or not holidays:
         return hits
     if plan.on_holiday == "skip":
-        return lambda after_ms: _skipping(tz, holidays, hits(after_ms))
+        return lambda after_ms: _skip_holidays(tz, holidays, hits(after_ms))
     return lambda after_ms: _move_off_holidays(plan.on_holiday, tz, holidays, hits, after_ms)
 
 
 def group_of(day: int, holidays: frozenset[int], on_holiday: str) -> Group:
     """Return the working day to which a holiday on `day` would move its runs, together with the
     days off that share that working day."""
-    step = 1 if on_holiday == "next" else -1
-    target = _working_day(day, holidays, step)
+    direction = 1 if on_holiday == "next" else -1
+    target = _working_day(day, holidays, direction)
     if target is None:
         return Group(day, day, None)
-    before = _working_day(target - step, holidays, -step)
-    far = target - step * DAYS_MOVED_MAX if before is None else before + step
-    return Group(min(far, target), max(far, target), target)
+    adjacent_working_day = _working_day(target - direction, holidays, -direction)
+    far_end = (
+        target - direction * DAYS_MOVED_MAX
+        if adjacent_working_day is None
+        else adjacent_working_day + direction
+    )
+    return Group(min(far_end, target), max(far_end, target), target)
 
 
-def _working_day(day: int, holidays: frozenset[int], step: int) -> int | None:
-    """Return the first working day from `day` on in the direction `step`, or None."""
-    for moved in range(DAYS_MOVED_MAX + 1):
-        at = day + step * moved
-        if at not in holidays and weekday(at) < SATURDAY:
-            return at
+def _working_day(day: int, holidays: frozenset[int], direction: int) -> int | None:
+    """Return the first working day from `day` on in the direction `direction`, or None."""
+    for distance in range(DAYS_MOVED_MAX + 1):
+        candidate = day + direction * distance
+        if candidate not in holidays and weekday(candidate) < SATURDAY:
+            return candidate
     return None
 
 
-def _skipping(tz: Zone, holidays: frozenset[int], hits: Iterator[Hit]) -> Iterator[Hit]:
+def _skip_holidays(tz: Zone, holidays: frozenset[int], hits: Iterator[Hit]) -> Iterator[Hit]:
     for hit in hits:
         local_s = tz.local_s(hit.at_ms // 1000)
         if hit.reason or local_s // DAY_S not in holidays:
             yield hit
         else:
-            yield _on_holiday(hit, local_s, "skipped")
+            yield _omitted_for_holiday(hit, local_s, "skipped")
 
 
 def _move_off_holidays(
-    on_holiday: str, tz: Zone, holidays: frozenset[int], hits: Hits, after_ms: int
+    on_holiday: str, tz: Zone, holidays: frozenset[int], hits: HitSource, after_ms: int
 ) -> Iterator[Hit]:
     day = tz.local_s(after_ms // 1000) // DAY_S
     from_ms = _start_ms(tz, group_of(day, holidays, on_holiday).first) - 1
@@ -105,16 +115,18 @@ def _move_off_holidays(
         if last * DAY_S >= END_S:
             return
         streams = [
-            _moved(tz, hits, source, group.target if source in holidays else source, after_ms)
+            _moved_hits(tz, hits, source, group.target if source in holidays else source, after_ms)
             for source in range(first, last + 1)
         ]
-        for moved in merged(streams):
+        for moved in merge_hits(streams):
             if moved.at_ms > after_ms:
                 yield moved
         from_ms = max(from_ms + 1, _start_ms(tz, last + 1) - 1)
 
 
-def _moved(tz: Zone, hits: Hits, source: int, target: int | None, after_ms: int) -> Iterator[Hit]:
+def _moved_hits(
+    tz: Zone, hits: HitSource, source: int, target: int | None, after_ms: int
+) -> Iterator[Hit]:
     """Yield the candidate fire times of day `source`, moved to day `target`. Those up to `after_ms`
     may be missing."""
     days = 0 if target is None else target - source
@@ -129,21 +141,21 @@ def _moved(tz: Zone, hits: Hits, source: int, target: int | None, after_ms: int)
         at_s, ms = divmod(hit.at_ms, 1000)
         local_s = tz.local_s(at_s)
         if target is None:
-            yield _on_holiday(hit, local_s, "no working day within a year")
+            yield _omitted_for_holiday(hit, local_s, "no working day within a year")
             continue
-        runs_s = tz.instant_s(local_s + days * DAY_S)
-        yield Hit(runs_s * 1000 + ms, (*hit.notes, _note(local_s, tz.local_s(runs_s))))
+        run_at_s = tz.instant_s(local_s + days * DAY_S)
+        yield Hit(run_at_s * 1000 + ms, (*hit.notes, _note(local_s, tz.local_s(run_at_s))))
 
 
-def _note(local_s: int, runs_s: int) -> Note:
+def _note(local_s: int, run_at_s: int) -> Note:
     return Note(
         "holiday",
-        f"{day_text(local_s)} is a holiday, {clock_text(local_s)} runs on {day_text(runs_s)}",
+        f"{day_text(local_s)} is a holiday, {clock_text(local_s)} runs on {day_text(run_at_s)}",
     )
 
 
-def _on_holiday(hit: Hit, local_s: int, what: str) -> Hit:
-    return Hit(hit.at_ms, (), "holiday", f"{day_text(local_s)} is a holiday: {what}")
+def _omitted_for_holiday(hit: Hit, local_s: int, detail: str) -> Hit:
+    return Hit(hit.at_ms, (), "holiday", f"{day_text(local_s)} is a holiday: {detail}")
 
 
 def _start_ms(tz: Zone, day: int) -> int:

@@ -8,12 +8,18 @@ from collections.abc import Callable, Iterator
 
 from msgspec import Struct
 
-from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text, day_text, merged
+from cluster.policy.timing.candidate_fire_time_type import (
+    Hit,
+    Note,
+    clock_text,
+    day_text,
+    merge_hits,
+)
 from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.parsing.cron.parse import Expression, parse
 from quorate.wire.parsing.cron.zones import Stretch, Zone, zone
 
-Hits = Callable[[int], Iterator[Hit]]  # from an instant (exclusive) to the hits after it
+HitSource = Callable[[int], Iterator[Hit]]  # from an instant (exclusive) to the hits after it
 
 
 def next_every_ms(anchor_ms: int, every_ms: int, after_ms: int) -> int:
@@ -24,7 +30,7 @@ def next_every_ms(anchor_ms: int, every_ms: int, after_ms: int) -> int:
     return anchor_ms + ((after_ms - anchor_ms) // every_ms + 1) * every_ms
 
 
-def named(plan: Plan, schedule_id: str) -> Hits:
+def trigger_hits(plan: Plan, schedule_id: str) -> HitSource:
     """Return a function that yields the candidate fire times of all of a plan's triggers, with
     those that an `except` rule matches marked as excluded. Raises TimingError for an invalid
     expression."""
@@ -35,11 +41,11 @@ def named(plan: Plan, schedule_id: str) -> Hits:
         return sources[0]
 
     def hits(after_ms: int) -> Iterator[Hit]:
-        union = merged([source(after_ms) for source in sources])
+        union = merge_hits([source(after_ms) for source in sources])
         if not exceptions:
             yield from union
             return
-        excluded = _Excluded(exceptions)
+        excluded = _Exclusions(exceptions)
         for hit in union:
             if not hit.reason and excluded.has(hit.at_ms):
                 yield Hit(hit.at_ms, (), "excluded", "the schedule's `except` excludes this time")
@@ -49,27 +55,27 @@ def named(plan: Plan, schedule_id: str) -> Hits:
     return hits
 
 
-class _Excluded:
+class _Exclusions:
     """Tests whether a schedule's `except` rules exclude a fire time. The tested times must
     increase, so that each rule is iterated at most once."""
 
-    def __init__(self, exceptions: list[Hits]) -> None:
+    def __init__(self, exceptions: list[HitSource]) -> None:
         self._exceptions = exceptions
         self._upcoming: list[int | None] = [-1] * len(exceptions)
 
     def has(self, at_ms: int) -> bool:
-        return any(self._reaches(place, at_ms) for place in range(len(self._exceptions)))
+        return any(self._rule_matches(index, at_ms) for index in range(len(self._exceptions)))
 
-    def _reaches(self, place: int, at_ms: int) -> bool:
-        upcoming_ms = self._upcoming[place]
+    def _rule_matches(self, index: int, at_ms: int) -> bool:
+        upcoming_ms = self._upcoming[index]
         if upcoming_ms is not None and upcoming_ms < at_ms:
-            standing = (hit for hit in self._exceptions[place](at_ms - 1) if not hit.reason)
-            first = next(standing, None)
-            upcoming_ms = self._upcoming[place] = first.at_ms if first else None
+            rule_hits = (hit for hit in self._exceptions[index](at_ms - 1) if not hit.reason)
+            first = next(rule_hits, None)
+            upcoming_ms = self._upcoming[index] = first.at_ms if first else None
         return upcoming_ms == at_ms
 
 
-def _source(trigger: Trigger, plan: Plan, tz: Zone, schedule_id: str) -> Hits:
+def _source(trigger: Trigger, plan: Plan, tz: Zone, schedule_id: str) -> HitSource:
     if trigger.cron:
         expression = parse(trigger.cron, schedule_id)
         real_time = expression.wildcard and not plan.dst_explicit
@@ -77,7 +83,7 @@ def _source(trigger: Trigger, plan: Plan, tz: Zone, schedule_id: str) -> Hits:
         return lambda after_ms: cron_hits(expression, tz, rule, after_ms)
     if trigger.every_ms:
         return lambda after_ms: _interval_hits(trigger.anchor_ms, trigger.every_ms, after_ms)
-    return lambda after_ms: _at(trigger.at_ms, after_ms)
+    return lambda after_ms: _date_hits(trigger.at_ms, after_ms)
 
 
 def _interval_hits(anchor_ms: int, every_ms: int, after_ms: int) -> Iterator[Hit]:
@@ -87,7 +93,7 @@ def _interval_hits(anchor_ms: int, every_ms: int, after_ms: int) -> Iterator[Hit
         at_ms += every_ms
 
 
-def _at(times_ms: tuple[int, ...], after_ms: int) -> Iterator[Hit]:
+def _date_hits(times_ms: tuple[int, ...], after_ms: int) -> Iterator[Hit]:
     for at_ms in times_ms[bisect_right(times_ms, after_ms) :]:
         yield Hit(at_ms)
 
@@ -115,7 +121,7 @@ class Rule(Struct, frozen=True, gc=False):
     real_time: bool = False
 
 
-class _Steps:
+class _CronCursor:
     """Finds a cron expression's next local time. The result is cached, because it is asked for
     again in each period between two clock changes."""
 
@@ -135,67 +141,71 @@ class _Steps:
 def cron_hits(expression: Expression, zone: Zone, rule: Rule, after_ms: int) -> Iterator[Hit]:
     """Yield a cron expression's fire times strictly after `after_ms`. Stop only if none comes
     within fifty years."""
-    steps = _Steps(expression)
+    cursor = _CronCursor(expression)
     after_s = after_ms // 1000
     for stretch in zone.stretches(after_s + 1):
         first_s = max(after_s, stretch.start_s - 1)
-        if steps.next_s(first_s + min(stretch.before_s, stretch.offset_s)) is None:
+        if cursor.next_s(first_s + min(stretch.before_s, stretch.offset_s)) is None:
             return
-        regular = _regular(steps, stretch, rule, first_s)
+        regular = _regular_hits(cursor, stretch, rule, first_s)
         if stretch.offset_s > stretch.before_s and not rule.real_time:
-            yield from merged([_gap(steps, stretch, rule, first_s), regular])
+            yield from merge_hits([_gap_hits(cursor, stretch, rule, first_s), regular])
         else:
             yield from regular
 
 
-def _regular(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
+def _regular_hits(cursor: _CronCursor, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
     """Yield a cron expression's fire times in one period of constant UTC offset (`stretch`). In an
     hour that the clock repeats, `rule` decides whether the first time, the second or both fire."""
     offset_s = stretch.offset_s
-    again_until_s = stretch.start_s + stretch.before_s  # earlier local times are a second pass
-    again_from_s = stretch.end_s + stretch.following_s  # later local times will repeat
+    second_pass_until_s = (
+        stretch.start_s + stretch.before_s
+    )  # earlier local times are a second pass
+    first_pass_from_s = stretch.end_s + stretch.following_s  # later local times will repeat
     end_s = stretch.end_s + offset_s
-    local_s = steps.next_s(first_s + offset_s)
+    local_s = cursor.next_s(first_s + offset_s)
     while local_s is not None and local_s < end_s:
-        second, first = local_s < again_until_s, local_s >= again_from_s
-        if not (second or first):
+        is_second_pass, is_first_pass = local_s < second_pass_until_s, local_s >= first_pass_from_s
+        if not (is_second_pass or is_first_pass):
             yield Hit((local_s - offset_s) * 1000)
-        elif rule.real_time or not (rule.repeat == "first" if second else rule.repeat == "second"):
-            yield Hit((local_s - offset_s) * 1000, (_repeated(local_s, second),))
-        local_s = steps.next_s(local_s)
+        elif rule.real_time or not (
+            rule.repeat == "first" if is_second_pass else rule.repeat == "second"
+        ):
+            yield Hit((local_s - offset_s) * 1000, (_repeated_note(local_s, is_second_pass),))
+        local_s = cursor.next_s(local_s)
 
 
-def _gap(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
+def _gap_hits(cursor: _CronCursor, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
     """Yield a cron expression's fire times for the local times that the clock skipped at the start
     of `stretch`, as when daylight saving time begins. `rule` moves them or marks them as
     omitted."""
     end_s = stretch.start_s + stretch.offset_s
     if rule.gap == "run":
-        local_s = steps.next_s(stretch.start_s - 1 + stretch.before_s)
+        local_s = cursor.next_s(stretch.start_s - 1 + stretch.before_s)
         if first_s < stretch.start_s and local_s is not None and local_s < end_s:
-            yield Hit(stretch.start_s * 1000, (_missing(local_s, end_s),))
+            yield Hit(stretch.start_s * 1000, (_gap_note(local_s, end_s),))
         return
-    local_s = steps.next_s(first_s + stretch.before_s)
+    local_s = cursor.next_s(first_s + stretch.before_s)
     while local_s is not None and local_s < end_s:
         at_s = local_s - stretch.before_s
         if rule.gap == "shift":
-            yield Hit(at_s * 1000, (_missing(local_s, at_s + stretch.offset_s),))
+            yield Hit(at_s * 1000, (_gap_note(local_s, at_s + stretch.offset_s),))
         else:
             yield Hit(at_s * 1000, (), "gap", f"{_nonexistent_time_message(local_s)}: skipped")
-        local_s = steps.next_s(local_s)
+        local_s = cursor.next_s(local_s)
 
 
-def _repeated(local_s: int, second: bool) -> Note:
-    which = "second" if second else "first"
+def _repeated_note(local_s: int, is_second_pass: bool) -> Note:
+    which = "second" if is_second_pass else "first"
     return Note(
         "repeated",
         f"{clock_text(local_s)} comes twice on {day_text(local_s)}, this is the {which} time",
     )
 
 
-def _missing(local_s: int, runs_s: int) -> Note:
-    day = "" if day_text(local_s) == day_text(runs_s) else f" on {day_text(runs_s)}"
-    return Note("gap", f"{_nonexistent_time_message(local_s)}, runs at {clock_text(runs_s)}{day}")
+def _gap_note(local_s: int, run_at_s: int) -> Note:
+    day = "" if day_text(local_s) == day_text(run_at_s) else f" on {day_text(run_at_s)}"
+    return Note("gap", f"{_nonexistent_time_message(local_s)}, runs at {clock_text(run_at_s)}{day}")
 
 
 def _nonexistent_time_message(local_s: int) -> str:

@@ -8,17 +8,17 @@ from urllib.parse import quote, unquote
 
 from cluster.schedule_timing_types import Plan
 
-CALENDARS = "; calendars "
+CALENDARS_SEPARATOR = "; calendars "
 
 
-class Basis(NamedTuple):
+class InputVersions(NamedTuple):
     """The versions with which fire times were computed, by package and by calendar."""
 
     releases: dict[str, str]
     calendars: dict[str, str]
 
     @classmethod
-    def of(cls, releases: str, calendars: Mapping[str, int]) -> Basis:
+    def of(cls, releases: str, calendars: Mapping[str, int]) -> InputVersions:
         """Build a basis. `releases` looks like `RELEASES`: "tzdata 2026.2, croniter 7.0.0"."""
         return cls(
             _pairs(releases.split(", "), " "),
@@ -26,9 +26,9 @@ class Basis(NamedTuple):
         )
 
     @classmethod
-    def read(cls, text: str) -> Basis:
+    def read(cls, text: str) -> InputVersions:
         """Parse the format of `text`. An empty string gives an empty basis."""
-        releases, _, calendars = text.partition(CALENDARS)
+        releases, _, calendars = text.partition(CALENDARS_SEPARATOR)
         versions = _pairs(calendars.split(), ":")
         return cls(
             _pairs(releases.split(", "), " "),
@@ -41,7 +41,7 @@ class Basis(NamedTuple):
         calendars = " ".join(
             f"{quote(name, safe='')}:{version}" for name, version in self.calendars.items()
         )
-        return f"{releases}{CALENDARS}{calendars}" if calendars else releases
+        return f"{releases}{CALENDARS_SEPARATOR}{calendars}" if calendars else releases
 
 
 def _pairs(items: list[str], separator: str) -> dict[str, str]:
@@ -49,7 +49,7 @@ def _pairs(items: list[str], separator: str) -> dict[str, str]:
     return {name: value for name, _, value in parts if name}
 
 
-class Change(NamedTuple):
+class VersionChange(NamedTuple):
     """Says which inputs of fire times have a new version: tzdata, the cron library, or
     calendars."""
 
@@ -58,13 +58,13 @@ class Change(NamedTuple):
     calendars: frozenset[str]
 
     @classmethod
-    def between(cls, old: Basis, new: Basis) -> Change:
+    def between(cls, old: InputVersions, new: InputVersions) -> VersionChange:
         packages = {name for name in new.releases if old.releases.get(name) != new.releases[name]}
         calendars = (
             name for name in new.calendars if old.calendars.get(name) != new.calendars[name]
         )
-        others = bool(packages - {"tzdata"})
-        return cls("tzdata" in packages, others, frozenset(calendars))
+        cron_changed = bool(packages - {"tzdata"})
+        return cls("tzdata" in packages, cron_changed, frozenset(calendars))
 
     @property
     def reason(self) -> str:

@@ -63,9 +63,9 @@ class WorkDone:
 
     def step(self, name: str) -> Step:
         """Returns the step with this name, with its saved progress."""
-        return Step(name, self._saved.steps.get(name, StepSaved()), self._keep_step)
+        return Step(name, self._saved.steps.get(name, StepSaved()), self._save_step)
 
-    def _keep_step(self, name: str, saved: StepSaved) -> None:
+    def _save_step(self, name: str, saved: StepSaved) -> None:
         self._write(Saved(self._saved.state, {**self._saved.steps, name: saved}))
 
     def _write(self, saved: Saved) -> None:
@@ -93,7 +93,7 @@ class Step:
         self.name = name
         self.result: Any = saved.result
         self._saved = saved
-        self._keep = keep
+        self._save = keep
 
     @property
     def is_done(self) -> bool:
@@ -118,7 +118,7 @@ class Step:
             self.cursor = done
 
     def _put(self, saved: StepSaved) -> None:
-        self._keep(self.name, saved)
+        self._save(self.name, saved)
         self._saved = saved
 
     def __enter__(self) -> Self:

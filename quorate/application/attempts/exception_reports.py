@@ -50,8 +50,8 @@ def text_of(error: BaseException) -> str:
     """Returns the exception's message, cut to the cluster's limit. Never raises."""
     try:
         return str(error)[:MESSAGE_CHARS_MAX]
-    except BaseException as broken:  # A user's class may have a broken __str__.
-        return f"{type(error).__name__} (its text cannot be made: {type(broken).__name__})"
+    except BaseException as str_error:  # A user's class may have a broken __str__.
+        return f"{type(error).__name__} (its text cannot be made: {type(str_error).__name__})"
 
 
 def is_built_in(error: BaseException) -> bool:
@@ -118,15 +118,15 @@ def _formatted(error: BaseException, frames: int | None = None) -> str:
 
 def _related(error: BaseException) -> Iterator[BaseException]:
     """Yields the exception and, recursively, its causes, contexts and group members."""
-    seen, rest = {id(error)}, deque([error])
-    while rest:
-        each = rest.popleft()
-        yield each
-        parts = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        for other in (each.__cause__, each.__context__, *islice(parts, EXCEPTIONS_MAX)):
+    seen, pending = {id(error)}, deque([error])
+    while pending:
+        current = pending.popleft()
+        yield current
+        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        for other in (current.__cause__, current.__context__, *islice(members, EXCEPTIONS_MAX)):
             if other is not None and id(other) not in seen:
                 seen.add(id(other))
-                rest.append(other)
+                pending.append(other)
 
 
 def own_trace(error: BaseException) -> TracebackType | None:
@@ -141,8 +141,10 @@ def stack_of(thread: threading.Thread) -> str:
     """Formats the current stack of a thread, without Quorate's frames. The result may be empty."""
     frame = sys._current_frames().get(thread.ident or 0)
     frames = traceback.extract_stack(frame)[-TRACEBACK_FRAMES:] if frame is not None else []
-    own = [each for each in frames if each.filename != "<string>"]
-    lines = traceback.format_list([each for each in own if not each.filename.startswith(HERE)])
+    source_frames = [each for each in frames if each.filename != "<string>"]
+    lines = traceback.format_list(
+        [each for each in source_frames if not each.filename.startswith(HERE)]
+    )
     return "".join(["Stopped here:\n", *lines]).rstrip() if lines else ""
 
 
@@ -180,16 +182,16 @@ def _log_failure(
     def sanitized(text: str) -> str:
         return masked(safe(mask(text)))
 
-    shown = _exc_info(error)
+    exc_info = _exc_info(error)
     record = logger.makeRecord(  # `Watcher.is_failure_record` recognises it by its path.
         *(logger.name, logging.ERROR, __file__, 0, "job %d (%s) failed at attempt %d: %s: %s"),
         (job_id, task, attempt, error_type, sanitized(message)),
-        shown,
+        exc_info,
         extra={"job_id": str(job_id), "task": task, "attempt": attempt},
     )
-    if shown is not None:
+    if exc_info is not None:
         # Formatters use this masked, encodable text instead of formatting the exception again.
-        record.exc_text = sanitized(_formatted(shown[1])[:RECORD_CHARS_MAX])
+        record.exc_text = sanitized(_formatted(exc_info[1])[:RECORD_CHARS_MAX])
     logger.handle(record)
 
 

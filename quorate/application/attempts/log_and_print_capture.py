@@ -24,22 +24,22 @@ OPEN_LINES_MAX = 1000
 
 def keep_records() -> None:
     """Starts copying the log records of jobs in this process to their job logs."""
-    make = logging.getLogRecordFactory()
-    if getattr(make, "keeps_records", False):
+    previous_factory = logging.getLogRecordFactory()
+    if getattr(previous_factory, "keeps_records", False):
         return
 
-    def make_and_keep(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = make(*args, **kwargs)
+    def capturing_factory(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = previous_factory(*args, **kwargs)
         if record.name is None:  # `logging.makeLogRecord` fills in the record later.
             return record
         hide(record)
         get_context = CURRENT.get(None)
         if get_context is not None and not record.name.startswith(NOT_KEPT):
-            get_context().log(_text(record))
+            get_context().log(_format_record(record))
         return record
 
-    make_and_keep.keeps_records = True  # type: ignore[attr-defined]
-    logging.setLogRecordFactory(make_and_keep)
+    capturing_factory.keeps_records = True  # type: ignore[attr-defined]
+    logging.setLogRecordFactory(capturing_factory)
 
 
 def text_of_event(event: Mapping[str, Any]) -> str:
@@ -57,7 +57,7 @@ def log_event(context: Context, level: str, event: Mapping[str, Any]) -> None:
         context.log(f"{level.upper()} {text_of_event(event)}")
 
 
-def _text(record: logging.LogRecord) -> str:
+def _format_record(record: logging.LogRecord) -> str:
     is_event = isinstance(record.msg, dict) and "event" in record.msg
     message = text_of_event(record.msg) if is_event else text_of_record(record)  # type: ignore
     text, trace = f"{record.levelname} {message}", trace_of_record(record)
@@ -69,7 +69,7 @@ class PrintedLines:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._open: dict[tuple[str, int], str] = {}  # unfinished lines, by attempt
+        self._partial_lines: dict[tuple[str, int], str] = {}  # unfinished lines, by attempt
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -77,19 +77,19 @@ class PrintedLines:
     def write(self, text: str) -> int:
         get_context = CURRENT.get(None)
         if get_context is not None:
-            self._keep(get_context(), text)
+            self._capture(get_context(), text)
         self._stream.write(hide_in_text(text))
         return len(text)
 
-    def _keep(self, context: Context, text: str) -> None:
-        lines, end, rest = (self._open.pop(context.fence, "") + text).rpartition("\n")
+    def _capture(self, context: Context, text: str) -> None:
+        lines, end, rest = (self._partial_lines.pop(context.fence, "") + text).rpartition("\n")
         if end:
             context.log(lines)
-        if rest and len(self._open) < OPEN_LINES_MAX:
-            self._open[context.fence] = rest
+        if rest and len(self._partial_lines) < OPEN_LINES_MAX:
+            self._partial_lines[context.fence] = rest
 
     def close_line(self, context: Context) -> None:
-        if rest := self._open.pop(context.fence, ""):
+        if rest := self._partial_lines.pop(context.fence, ""):
             context.log(rest)
 
 

@@ -110,7 +110,7 @@ class _Timeout(Timer):
             self._timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
 
-class _Waiter(Timer):
+class _WaitTimer(Timer):
     """The timer of `asyncio.wait` or `wait_for`, which ends a future that the task awaits."""
 
     def __init__(self, waiter: asyncio.Future[None], handle: Any, awaited: Any) -> None:
@@ -149,7 +149,7 @@ class Timers:
     """Finds, pauses and fires the asyncio timeouts around the durable calls of one attempt."""
 
     def __init__(self) -> None:
-        self._waiters: dict[asyncio.Future[None], _Waiter] = {}
+        self._waiters: dict[asyncio.Future[None], _WaitTimer] = {}
         self._paused: list[tuple[Timer, float]] = []
 
     @cached_property
@@ -168,37 +168,39 @@ class Timers:
         return self.of_tasks(with_awaiters(task))
 
     def of_tasks(self, tasks: Iterable[Task]) -> list[Timer]:
-        found: list[Timer] = []
+        timers: list[Timer] = []
         for task in tasks:
-            steps = takewhile(_is_outside_call, steps_of(task))
-            found += reversed([timer for step in steps for timer in self._timers_of(step)])
-        return found
+            coroutines = takewhile(_is_outside_call, steps_of(task))
+            timers += reversed(
+                [timer for coroutine in coroutines for timer in self._timers_of(coroutine)]
+            )
+        return timers
 
-    def _timers_of(self, step: Any) -> Iterator[Timer]:
-        code = getattr(step, "cr_code", None)
+    def _timers_of(self, coroutine: Any) -> Iterator[Timer]:
+        code = getattr(coroutine, "cr_code", None)
         if code is WAIT or (code is WAIT_FOR and "timeout_handle" in code.co_varnames):
-            variables = step.cr_frame.f_locals
+            variables = coroutine.cr_frame.f_locals
             waiter, handle = variables.get("waiter"), variables.get("timeout_handle")
             if waiter is not None and handle is not None:
                 if waiter not in self._waiters:
-                    self._waiters[waiter] = _Waiter(waiter, handle, variables.get("fut"))
+                    self._waiters[waiter] = _WaitTimer(waiter, handle, variables.get("fut"))
                     waiter.add_done_callback(self._waiters.pop, context=Variables())
                 yield self._waiters[waiter]
             return
-        for held in variables_of(step):
-            if isinstance(held, MethodType) and isinstance(held.__self__, asyncio.Timeout):
-                yield _Timeout(held.__self__)
+        for value in variables_of(coroutine):
+            if isinstance(value, MethodType) and isinstance(value.__self__, asyncio.Timeout):
+                yield _Timeout(value.__self__)
 
     def claim(self, timers: Sequence[Timer]) -> list[int]:
         """Returns the positions of the expired timers that are not recorded yet, and marks them as
         recorded."""
-        places = [
-            place
-            for place, timer in enumerate(timers)
+        positions = [
+            position
+            for position, timer in enumerate(timers)
             if timer.has_expired() and timer.key not in self.recorded
         ]
-        self.recorded.update(timers[place].key for place in places)
-        return places
+        self.recorded.update(timers[position].key for position in positions)
+        return positions
 
     def fire(self, timer: Timer) -> None:
         """Makes a timer expire now, to replay a timeout that an earlier attempt recorded."""
@@ -222,24 +224,28 @@ def hold(timers: Sequence[Timer], then: Callable[[], None]) -> None:
     result of an ended call reaches the tasks that await it. An expiry in that time could not be
     recorded, because no durable call is open."""
     loop = asyncio.get_running_loop()
-    held = [(each, loop.time() + left) for each in timers if (left := each.pause()) is not None]
+    paused = [
+        (each, loop.time() + remaining_s)
+        for each in timers
+        if (remaining_s := each.pause()) is not None
+    ]
 
     def count_down(iterations: int) -> None:
         if iterations:
             loop.call_soon(count_down, iterations - 1, context=Variables())
             return
-        for timer, due in held:
+        for timer, due in paused:
             timer.resume(max(due - loop.time(), 0.0))
         then()
 
     count_down(HOLD_ITERATIONS)
 
 
-def _is_outside_call(step: Any) -> bool:
+def _is_outside_call(coroutine: Any) -> bool:
     """Returns whether the coroutine is outside the durable call. Timers inside it belong to the
     step or to Quorate."""
-    code = getattr(step, "cr_code", None)
-    return step is not None and (code is None or not code.co_filename.startswith(HERE))
+    code = getattr(coroutine, "cr_code", None)
+    return coroutine is not None and (code is None or not code.co_filename.startswith(HERE))
 
 
 def is_watched(task: Task) -> bool:
@@ -251,31 +257,35 @@ def watch(task: Task, on_wait: Callable[[Task], None], timed_out: Callable[[obje
     the timer when an `asyncio.wait` for it times out. Nothing is cancelled then, so the only sign
     is that the wait removes its callback from the task, before the waiting code goes on."""
     try:
-        task.remove_done_callback = partial(_remove, ref(task), timed_out)  # type: ignore
-        task.add_done_callback = partial(_add, ref(task), on_wait)  # type: ignore
+        task.remove_done_callback = partial(_remove_done_callback, ref(task), timed_out)  # type: ignore
+        task.add_done_callback = partial(_add_done_callback, ref(task), on_wait)  # type: ignore
     except AttributeError:  # A custom kind of task takes no attributes.
         return
 
 
-def _add(watched: ref[Task], on_wait: Callable[[Task], None], /, *args: Any, **more: Any) -> None:
-    task = watched()
+def _add_done_callback(
+    task_ref: ref[Task], on_wait: Callable[[Task], None], /, *args: Any, **kwargs: Any
+) -> None:
+    task = task_ref()
     assert task is not None
-    type(task).add_done_callback(task, *args, **more)
+    type(task).add_done_callback(task, *args, **kwargs)
     if not task.done():
         on_wait(task)
 
 
-def _remove(watched: ref[Task], timed_out: Callable[[object], None], callback: Any, /) -> int:
-    task, caller = watched(), sys._getframe(1)
+def _remove_done_callback(
+    task_ref: ref[Task], on_timeout: Callable[[object], None], callback: Any, /
+) -> int:
+    task, caller = task_ref(), sys._getframe(1)
     assert task is not None
     if caller.f_code is WAIT and not task.done() and _has_timed_out(caller):
-        timed_out(caller.f_locals["waiter"])
+        on_timeout(caller.f_locals["waiter"])
     return type(task).remove_done_callback(task, callback)
 
 
-def _has_timed_out(wait: FrameType) -> bool:
-    trace, variables = getattr(sys.exception(), "__traceback__", None), wait.f_locals
-    if trace is not None and trace.tb_frame is wait:  # It was cancelled in the same turn.
+def _has_timed_out(wait_frame: FrameType) -> bool:
+    trace, variables = getattr(sys.exception(), "__traceback__", None), wait_frame.f_locals
+    if trace is not None and trace.tb_frame is wait_frame:  # It was cancelled in the same turn.
         return False
     waiter = variables["waiter"]
     if variables["timeout"] is None or not waiter.done() or waiter.cancelled():

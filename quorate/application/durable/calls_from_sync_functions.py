@@ -38,18 +38,18 @@ class WrongCall(NonRetryable, TypeError):
     """A durable call has missing, extra or conflicting arguments."""
 
 
-_CALLED: ContextVar[bool] = ContextVar("quorate_called", default=False)
+_CALLED_DIRECTLY: ContextVar[bool] = ContextVar("quorate_called", default=False)
 
 
 @contextmanager
 def called_directly() -> Iterator[None]:
     """Makes durable calls block even on an event loop, for a plain task that a test calls directly.
     A coroutine that the task returns runs later, and gets awaitables."""
-    token = _CALLED.set(True)
+    token = _CALLED_DIRECTLY.set(True)
     try:
         yield
     finally:
-        _CALLED.reset(token)
+        _CALLED_DIRECTLY.reset(token)
 
 
 def blocks_in_threads(kind: type[T]) -> type[T]:
@@ -57,30 +57,32 @@ def blocks_in_threads(kind: type[T]) -> type[T]:
     instance must be a context, or hold one as `_calls`."""
     for name, method in list(vars(kind).items()):
         if inspect.iscoroutinefunction(method) and not name.startswith("_"):
-            setattr(kind, name, _either(method))
+            setattr(kind, name, _sync_or_async(method))
     return kind
 
 
-def _either(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
+def _sync_or_async(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
     @wraps(method)
     def call(owner: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if asyncio._get_running_loop() is not None and not _CALLED.get():
+        if asyncio._get_running_loop() is not None and not _CALLED_DIRECTLY.get():
             try:
-                made = method(owner, *args, **kwargs)
+                coroutine = method(owner, *args, **kwargs)
             except TypeError as error:
                 raise _wrong_call(error) from None
             context = getattr(owner, "_calls", owner)
             if context.unawaited is None:
                 context.unawaited = UnawaitedCalls()
-            context.unawaited.add(made)
-            return made
+            context.unawaited.add(coroutine)
+            return coroutine
         context = getattr(owner, "_calls", owner)
-        return ThreadWait(context, partial(_made, method, owner, *args, **kwargs)).value()
+        return ThreadWait(
+            context, partial(_create_coroutine, method, owner, *args, **kwargs)
+        ).value()
 
     return call
 
 
-def _made(
+def _create_coroutine(
     method: Callable[..., Coroutine[Any, Any, Any]], /, *args: Any, **kwargs: Any
 ) -> Coroutine[Any, Any, Any]:
     try:
@@ -106,14 +108,14 @@ class ThreadWait:
         self.is_own = hasattr(thread, "ended") or thread is threading.main_thread()
         self.thread_ended: asyncio.Future[Any] | None = getattr(thread, "ended", None)
         self.thread_id = threading.get_ident()
-        self._is_called = _CALLED.get()
+        self._is_called_directly = _CALLED_DIRECTLY.get()
         self._context = context
         self._work = work
-        self._loop = context.event_loop or _spare_loop()
-        self._orders: SimpleQueue[Order | None] = SimpleQueue()
+        self._loop = context.event_loop or _background_loop()
+        self._work_queue: SimpleQueue[Order | None] = SimpleQueue()
         self._task: asyncio.Task[None] | None = None
-        self._ended: tuple[Any, BaseException | None] | None = None
-        self._runs_step = False
+        self._outcome: tuple[Any, BaseException | None] | None = None
+        self._is_running_step = False
         self._is_stopped = False
         self._is_abandoned = False  # The thread has stopped waiting.
         self.frame: FrameType | None = None  # The top of the thread's stack while it waits.
@@ -130,8 +132,8 @@ class ThreadWait:
         try:
             self.frame, self.handled = sys._getframe(), sys.exception()
             self._loop.call_soon_threadsafe(self._begin, context=copy_context())
-            while (order := self._next()) is not None:
-                order()
+            while (work_item := self._next_work_item()) is not None:
+                work_item()
         except BaseException as error:
             self._is_abandoned = True
             with suppress(RuntimeError):  # the loop has ended
@@ -141,10 +143,10 @@ class ThreadWait:
             raise
         finally:
             self.frame = self.handled = None
-        if self._ended is None:
+        if self._outcome is None:
             raise ThreadStopped
-        value, raised = self._ended
-        self._ended = None
+        value, raised = self._outcome
+        self._outcome = None
         if raised is None:
             return value
         try:
@@ -152,10 +154,10 @@ class ThreadWait:
         finally:
             del raised  # its traceback holds this frame
 
-    def _next(self) -> Order | None:
+    def _next_work_item(self) -> Order | None:
         while True:
             try:
-                return self._orders.get(timeout=POLL_SECONDS)
+                return self._work_queue.get(timeout=POLL_SECONDS)
             except Empty:
                 if self._loop.is_closed():
                     raise RuntimeError(
@@ -163,7 +165,7 @@ class ThreadWait:
                         "cannot finish"
                     ) from None
 
-    def _run_step(self, call: ThreadCall, ended: asyncio.Future[Any]) -> None:
+    def _run_step(self, call: ThreadCall, future: asyncio.Future[Any]) -> None:
         value: Any = None
         error: BaseException | None = None
         try:
@@ -171,7 +173,7 @@ class ThreadWait:
         except BaseException as raised:  # Any exception ends the step.
             error = raised
         try:
-            self._loop.call_soon_threadsafe(_resolve, ended, (value, error))
+            self._loop.call_soon_threadsafe(_resolve, future, (value, error))
         finally:
             error = None  # its traceback holds this frame
 
@@ -180,12 +182,12 @@ class ThreadWait:
     def _begin(self) -> None:
         from ..context import CURRENT
 
-        _WAITING.set(self)
-        _CALLED.set(False)
+        _CURRENT_WAIT.set(self)
+        _CALLED_DIRECTLY.set(False)
         if CURRENT.get(None) is None:  # A thread that the job started lacks its context variables.
             CURRENT.set(lambda: self._context)
         self._task = self._loop.create_task(self._run())
-        self._task.add_done_callback(self._over)
+        self._task.add_done_callback(self._on_done)
         context = self._context
         if context.threads is None:
             context.threads = Threads()
@@ -195,16 +197,16 @@ class ThreadWait:
         """Runs the call and stores its outcome. It never raises, as a SystemExit would end the
         loop."""
         try:
-            self._ended = await self._work(), None
+            self._outcome = await self._work(), None
         except asyncio.CancelledError:
             return
         except BaseException as error:
-            self._ended = None, error
+            self._outcome = None, error
 
-    def _over(self, task: asyncio.Task[None]) -> None:
+    def _on_done(self, task: asyncio.Task[None]) -> None:
         if self._context.threads is not None:
             self._context.threads.waits.discard(self)
-        self._orders.put(None)
+        self._work_queue.put(None)
 
     def _cancel(self) -> None:
         if self._task is not None:
@@ -218,7 +220,7 @@ class ThreadWait:
     def _stop(self) -> None:
         """Cancels the call, unless a step is running in the thread. That step sees `ctx.cancelled`,
         and its result is still saved."""
-        if self._runs_step:
+        if self._is_running_step:
             self._is_stopped = True
             if self._context.is_cleaning_up:  # The worker does not interrupt a clean-up.
                 self._loop.call_later(STOP_SECONDS, self._cancel)
@@ -230,21 +232,21 @@ class ThreadWait:
         cancelled, it interrupts the function and waits for its end."""
         from .interruptible_thread_call import ThreadCall
 
-        ended: asyncio.Future[Any] = self._loop.create_future()
+        future: asyncio.Future[Any] = self._loop.create_future()
         variables = copy_context()
-        variables.run(_CALLED.set, self._is_called)
+        variables.run(_CALLED_DIRECTLY.set, self._is_called_directly)
         call = ThreadCall(partial(variables.run, function), StepStopped)
-        self._runs_step = True
-        self._orders.put(partial(self._run_step, call, ended))
+        self._is_running_step = True
+        self._work_queue.put(partial(self._run_step, call, future))
         try:
-            value, error = await asyncio.shield(ended)
+            value, error = await asyncio.shield(future)
         except asyncio.CancelledError:  # The step timed out.
-            while not ended.done() and not self._is_abandoned:
+            while not future.done() and not self._is_abandoned:
                 call.interrupt()
-                await asyncio.wait((ended,), timeout=REINTERRUPT_SECONDS)
+                await asyncio.wait((future,), timeout=REINTERRUPT_SECONDS)
             raise
         finally:
-            self._runs_step = False
+            self._is_running_step = False
             if self._is_stopped:
                 self._loop.call_soon(self._cancel)  # after the result has been sent
         if error is None:
@@ -255,7 +257,7 @@ class ThreadWait:
         return task is self._task and not self._is_abandoned
 
 
-_WAITING: ContextVar[ThreadWait | None] = ContextVar("quorate_thread_wait", default=None)
+_CURRENT_WAIT: ContextVar[ThreadWait | None] = ContextVar("quorate_thread_wait", default=None)
 
 
 class Threads:
@@ -289,7 +291,7 @@ class Threads:
 
 def waiting_call() -> ThreadWait | None:
     """Returns the thread's call that the current task carries out, if any."""
-    wait = _WAITING.get()
+    wait = _CURRENT_WAIT.get()
     return wait if wait is not None and wait.serves(asyncio.current_task()) else None
 
 
@@ -298,40 +300,42 @@ def finish_from_thread(context: Context, error: BaseException | None) -> None:
     own."""
     if context.has_steps and context.function().needs_finish:
         finishing = context.function().finish(error)
-        asyncio.run_coroutine_threadsafe(finishing, context.event_loop or _spare_loop()).result()
+        asyncio.run_coroutine_threadsafe(
+            finishing, context.event_loop or _background_loop()
+        ).result()
 
 
 def waiting_thread() -> int:
     """Returns the id of the thread that waits for the current call, or 0."""
-    wait = _WAITING.get()
+    wait = _CURRENT_WAIT.get()
     return 0 if wait is None else wait.thread_id
 
 
 async def in_thread(function: Callable[[], Any]) -> Any:
     """Runs the function in the thread that waits for the current call, or else in a pool thread."""
-    wait = _WAITING.get()
+    wait = _CURRENT_WAIT.get()
     if wait is None or not wait.serves(asyncio.current_task()):
         return await run_in_thread(function)
     return await wait.serve(function)
 
 
-def _resolve(ended: asyncio.Future[Any], outcome: object) -> None:
-    if not ended.done():
-        ended.set_result(outcome)
+def _resolve(future: asyncio.Future[Any], outcome: object) -> None:
+    if not future.done():
+        future.set_result(outcome)
 
 
-_spare: list[LoopThread] = []
-_making = threading.Lock()
+_background_threads: list[LoopThread] = []
+_background_lock = threading.Lock()
 
 
-def _spare_loop() -> asyncio.AbstractEventLoop:
+def _background_loop() -> asyncio.AbstractEventLoop:
     """Returns a background event loop, for calls outside a worker and in pool processes."""
     from ...clients.sync import LoopThread
 
-    with _making:
-        if not _spare or not _spare[0].is_alive:  # also in a forked child
-            _spare[:] = [LoopThread(_nothing)]
-        return _spare[0].loop
+    with _background_lock:
+        if not _background_threads or not _background_threads[0].is_alive:  # also in a forked child
+            _background_threads[:] = [LoopThread(_nothing)]
+        return _background_threads[0].loop
 
 
 async def _nothing() -> None:

@@ -62,7 +62,7 @@ class CleanUp(NamedTuple):
 NONE = CleanUp()
 # The results of `of_code`, by the id of the code, because hashing a code object visits all its
 # constants. The values keep the ids from being reused.
-_known: dict[int, tuple[CodeType, CleanUp]] = {}
+_analysis_cache: dict[int, tuple[CodeType, CleanUp]] = {}
 
 
 def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bool, bool]:
@@ -70,10 +70,10 @@ def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bo
     running that code now."""
     exists = is_running = False
     while frame is not None:
-        known = _known.get(id(frame.f_code))
-        if known is None or known[1] is not NONE:
-            has, runs = of_frame(frame)
-            exists, is_running = exists or has, is_running or runs
+        cached = _analysis_cache.get(id(frame.f_code))
+        if cached is None or cached[1] is not NONE:
+            has_clean_up, runs_clean_up = of_frame(frame)
+            exists, is_running = exists or has_clean_up, is_running or runs_clean_up
         if frame is last:
             break
         frame = frame.f_back
@@ -83,70 +83,72 @@ def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bo
 def of_frame(frame: FrameType) -> tuple[bool, bool]:
     """Returns whether the frame's function has clean-up code, and whether the frame is running that
     code now. The frame may be suspended."""
-    found, line = of_code(frame.f_code, frame.f_globals), frame.f_lineno
-    if any(line in lines for lines in (*found.lines, *found.compensations)):
+    analysis, line = of_code(frame.f_code, frame.f_globals), frame.f_lineno
+    if any(line in lines for lines in (*analysis.lines, *analysis.compensations)):
         return True, True
-    if found is not NONE and frame.f_code.co_name in EXITS:
-        return found.exists, True
-    around = (manager for manager in found.managers if line in manager.lines)
-    return found.exists or any(_exit_has_clean_up(manager, frame) for manager in around), False
+    if analysis is not NONE and frame.f_code.co_name in EXITS:
+        return analysis.exists, True
+    enclosing = (manager for manager in analysis.managers if line in manager.lines)
+    return analysis.exists or any(
+        _exit_has_clean_up(manager, frame) for manager in enclosing
+    ), False
 
 
 def of_code(code: CodeType, names: Names | None = None) -> CleanUp:
     """Returns the cached analysis of the code's clean-up blocks. `names` are the globals of the
     code."""
-    if (known := _known.get(id(code))) is None:
-        if len(_known) >= CODES_MAX:
-            _known.clear()
-        known = _known[id(code)] = code, _inspect(code, names or {})
-    return known[1]
+    if (cached := _analysis_cache.get(id(code))) is None:
+        if len(_analysis_cache) >= CODES_MAX:
+            _analysis_cache.clear()
+        cached = _analysis_cache[id(code)] = code, _inspect(code, names or {})
+    return cached[1]
 
 
-def _inspect(code: CodeType, names: Names) -> CleanUp:
+def _inspect(code: CodeType, global_names: Names) -> CleanUp:
     if code.co_filename.startswith(NOT_USERS):
         # An exit stack runs the user's callbacks, and a `contextmanager` the user's generator.
         runs_users_code = code.co_name in EXITS and code.co_filename.endswith("contextlib.py")
         return CleanUp() if runs_users_code else NONE
     if code.co_name in ENTERS or {"AsyncExitStack", "ExitStack"} & {*code.co_names}:
         return CleanUp(exists=True)
-    nothing = CleanUp() if code.co_name in EXITS else NONE  # Only NONE is skipped on a stack.
+    empty_result = CleanUp() if code.co_name in EXITS else NONE  # Only NONE is skipped on a stack.
     if not code.co_exceptiontable or code.co_name == "<module>":
-        return nothing
+        return empty_result
     if (source := _parse(code)) is None:  # Without the source, every handler may be clean-up.
         return CleanUp(any(each.opname == "PUSH_EXC_INFO" for each in dis.get_instructions(code)))
-    scope = _scope(code, names)
+    scope = _scope(code, global_names)
     lines, compensations, managers = list[range](), list[range](), list[WithItem]()
     for node in _own_nodes(source):
         if isinstance(node, ast.With | ast.AsyncWith):
             managers += (WithItem(_lines(node.body), item.context_expr) for item in node.items)
         elif isinstance(node, ast.Try | ast.TryStar):
-            if _may_call(node.finalbody, code, scope):
+            if _may_call_durably(node.finalbody, code, scope):
                 lines.append(_lines(node.finalbody))
-        elif isinstance(node, ast.ExceptHandler) and _may_call(node.body, code, scope):
+        elif isinstance(node, ast.ExceptHandler) and _may_call_durably(node.body, code, scope):
             if _may_catch_cancellation(node.type, scope):
                 lines.append(_lines(node.body))
             elif isinstance(node.body[-1], ast.Raise):
                 compensations.append(_lines(node.body))
     if not (lines or compensations or managers):
-        return nothing
+        return empty_result
     return CleanUp(bool(lines), tuple(lines), tuple(compensations), tuple(managers))
 
 
 def _parse(code: CodeType) -> ast.stmt | None:
     """Returns the definition of a function, with the line numbers of its file."""
     try:
-        source, first = inspect.getsourcelines(code)
+        source, first_line = inspect.getsourcelines(code)
         tree = ast.parse(textwrap.dedent("".join(source)))
     except (OSError, SyntaxError):
         return None
-    return ast.increment_lineno(tree, first - 1).body[0]
+    return ast.increment_lineno(tree, first_line - 1).body[0]
 
 
-def _scope(code: CodeType, names: Names) -> Names:
+def _scope(code: CodeType, global_names: Names) -> Names:
     """Returns a mapping in which to look up the names that the code uses. Local variables hide
     globals and map to UNKNOWN."""
     variables = dict.fromkeys((*code.co_varnames, *code.co_cellvars, *code.co_freevars), UNKNOWN)
-    return ChainMap(variables, names, vars(builtins))  # type: ignore[arg-type]
+    return ChainMap(variables, global_names, vars(builtins))  # type: ignore[arg-type]
 
 
 def _own_nodes(parent: ast.AST) -> Iterator[ast.AST]:
@@ -161,11 +163,14 @@ def _lines(block: list[ast.stmt]) -> range:
     return range(block[0].lineno, (block[-1].end_lineno or 0) + 1)
 
 
-def _value(node: ast.expr, scope: Names) -> Any:
+def _static_lookup(node: ast.expr, scope: Names) -> Any:
     """Looks up a name such as `a.b.c`, without running any code."""
     if isinstance(node, ast.Name):
         return scope.get(node.id, UNKNOWN)
-    if isinstance(node, ast.Attribute) and (owner := _value(node.value, scope)) is not UNKNOWN:
+    if (
+        isinstance(node, ast.Attribute)
+        and (owner := _static_lookup(node.value, scope)) is not UNKNOWN
+    ):
         found = inspect.getattr_static(owner, node.attr, UNKNOWN)
         return UNKNOWN if inspect.isdatadescriptor(found) else getattr(found, "__func__", found)
     return UNKNOWN
@@ -176,7 +181,7 @@ def _may_catch_cancellation(caught: ast.expr | None, scope: Names) -> bool:
         return True
     if isinstance(caught, ast.Tuple):
         return any(_may_catch_cancellation(each, scope) for each in caught.elts)
-    value = _value(caught, scope)
+    value = _static_lookup(caught, scope)
     if value is UNKNOWN:  # A class that the function has imported or defined is named like one.
         name = ast.unparse(caught).rpartition(".")[2]
         return name in CANCELLATIONS or not name[0].isupper() or name.isupper()
@@ -184,7 +189,7 @@ def _may_catch_cancellation(caught: ast.expr | None, scope: Names) -> bool:
     return any(getattr(kind, "__name__", "BaseException") in CANCELLATIONS for kind in kinds)
 
 
-def _may_call(block: list[ast.stmt], code: CodeType, scope: Names) -> bool:
+def _may_call_durably(block: list[ast.stmt], code: CodeType, scope: Names) -> bool:
     """Returns whether the block may make a durable call. Async code has to await something. Plain
     code has to call something other than a library."""
     nodes = [node for statement in block for node in ast.walk(statement)]
@@ -195,9 +200,9 @@ def _may_call(block: list[ast.stmt], code: CodeType, scope: Names) -> bool:
             return True
         if isinstance(call.func, ast.Attribute) and call.func.attr in HARMLESS_METHODS:
             continue
-        called = _value(call.func, scope)
-        is_error = isinstance(called, type) and issubclass(called, BaseException)
-        if called is UNKNOWN or not (is_error or _is_of_library(called, scope)):
+        callee = _static_lookup(call.func, scope)
+        is_error = isinstance(callee, type) and issubclass(callee, BaseException)
+        if callee is UNKNOWN or not (is_error or _is_library_code(callee, scope)):
             return True
     return False
 
@@ -207,12 +212,12 @@ def _passes_context(call: ast.Call) -> bool:
     return any(isinstance(each, ast.Name) and each.id in CONTEXTS for each in passed)
 
 
-def _is_of_library(called: Any, scope: Names) -> bool:
+def _is_library_code(callee: Any, scope: Names) -> bool:
     """Returns whether a function or class is built in, or belongs to an installed package other
     than that of the code which uses it."""
-    module = inspect.getmodule(called)
+    module = inspect.getmodule(callee)
     if module is None:
-        return inspect.isbuiltin(called) or inspect.ismethoddescriptor(called)
+        return inspect.isbuiltin(callee) or inspect.ismethoddescriptor(callee)
     if module.__name__.partition(".")[0] == str(scope.get("__name__")).partition(".")[0]:
         return False
     file = getattr(module, "__file__", None)
@@ -228,22 +233,24 @@ def _exit_has_clean_up(manager: WithItem, frame: FrameType) -> bool:
 
 def _inspect_manager(expression: ast.expr, scope: Names) -> bool:
     if isinstance(expression, ast.Call):
-        maker, has_context = _value(expression.func, scope), _passes_context(expression)
-    elif (held := _value(expression, scope)) is UNKNOWN:
+        factory, has_context = _static_lookup(expression.func, scope), _passes_context(expression)
+    elif (manager := _static_lookup(expression, scope)) is UNKNOWN:
         return False
-    elif (generator := inspect.getattr_static(held, "gen", None)) is not None:  # `contextmanager`
+    elif (
+        generator := inspect.getattr_static(manager, "gen", None)
+    ) is not None:  # `contextmanager`
         frame = getattr(generator, "ag_frame", None) or getattr(generator, "gi_frame", None)
         return frame is not None and of_frame(frame)[0]
     else:
-        maker, has_context = type(held), False
-    if maker is UNKNOWN:
+        factory, has_context = type(manager), False
+    if factory is UNKNOWN:
         return has_context
-    if _is_of_library(maker, scope) and not has_context:
+    if _is_library_code(factory, scope) and not has_context:
         return False
-    if isinstance(maker, type):
-        exits = (getattr(maker, name, None) for name in EXITS)
+    if isinstance(factory, type):
+        exits = (getattr(factory, name, None) for name in EXITS)
         return any(_body_may_call(each) for each in exits if inspect.isfunction(each))
-    function = inspect.unwrap(maker)
+    function = inspect.unwrap(factory)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         return of_code(function.__code__, function.__globals__).exists
     return True  # A factory may return any manager.
@@ -254,4 +261,4 @@ def _body_may_call(function: Any) -> bool:
     if code.co_filename.startswith(NOT_USERS):
         return False
     source = _parse(code)
-    return source is None or _may_call([source], code, _scope(code, function.__globals__))
+    return source is None or _may_call_durably([source], code, _scope(code, function.__globals__))

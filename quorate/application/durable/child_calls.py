@@ -91,9 +91,9 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
         run = function.store.run_call or _run_in_process
         return await function.run(name, lambda: run(asked), asked.returns, Options(0))
     key = names.key_of(name)
-    found = await function.wait(name, StepMove("call"), partial(_text_of, asked))
-    assert found is not None, "a call has no timeout"
-    outcome = msgspec.json.decode(found.result, type=Outcome)
+    record = await function.wait(name, StepMove("call"), partial(_encode_call, asked))
+    assert record is not None, "a call has no timeout"
+    outcome = msgspec.json.decode(record.result, type=Outcome)
     if outcome.status != "completed":
         function.fail_for_good(_error_of(outcome))
     output = bytes(outcome.output)
@@ -105,13 +105,13 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
     return read_as(decode, output, key)
 
 
-async def _text_of(asked: PreparedCall) -> Raw:
-    request = asked.request
-    if asked.task is not None:
-        (request,) = await asked.task.app.client._large_payloads.offload([request])
+async def _encode_call(prepared: PreparedCall) -> Raw:
+    request = prepared.request
+    if prepared.task is not None:
+        (request,) = await prepared.task.app.client._large_payloads.offload([request])
     text = b'{"job":%b' % texts_of([request])[0]
-    if asked.undo is not None:
-        text += b',"undo":%b' % asked.undo.to_json()
+    if prepared.undo is not None:
+        text += b',"undo":%b' % prepared.undo.to_json()
     if (inherited := INHERITED.get()) != INHERITED_BY_DEFAULT:
         text += b',"inherit":%b' % msgspec.json.encode(inherited)
     return Raw(secret_reference.resolved(text + b"}"))
@@ -128,14 +128,14 @@ def _error_of(outcome: Outcome) -> QuorateError:
     )  # fmt: skip
 
 
-async def _run_in_process(asked: PreparedCall) -> Any:
+async def _run_in_process(prepared: PreparedCall) -> Any:
     """Runs the task in this process, for tests without a cluster."""
-    if asked.task is None:
+    if prepared.task is None:
         raise TypeError(
-            f"without a cluster, ctx.call cannot find {asked.request.name!r} by its name: "
+            f"without a cluster, ctx.call cannot find {prepared.request.name!r} by its name: "
             "pass the task itself"
         )
-    raw = b"" if asked.request.payload is UNSET else bytes(asked.request.payload)
-    call = partial(asked.task, **asked.task.signature().bind(raw))
-    value = call() if asked.task.kind == "async" else await in_thread(call)
+    raw = b"" if prepared.request.payload is UNSET else bytes(prepared.request.payload)
+    call = partial(prepared.task, **prepared.task.signature().bind(raw))
+    value = call() if prepared.task.kind == "async" else await in_thread(call)
     return await value if inspect.isawaitable(value) else value

@@ -74,7 +74,7 @@ class Calls:
             StepRefused: The result cannot be saved.
             Exception: A saved copy of the step's own exception, once its retries are used up.
         """
-        call, returns = _step(function, args, kwargs)
+        call, returns = _prepare_step(function, args, kwargs)
         return await self.function().run(name, call, returns)
 
     def with_options(
@@ -126,16 +126,16 @@ class Calls:
         """Returns a random UUID. It is saved, so a resumed function gets the same value."""
         from uuid import UUID, uuid4
 
-        made: UUID = await self.function().value("uuid", name, uuid4, UUID)
-        return made
+        value: UUID = await self.function().value("uuid", name, uuid4, UUID)
+        return value
 
     async def random(self, name: Name | None = None) -> float:
         """Returns a random number in [0, 1). It is saved, so a resumed function gets the same
         value."""
         from random import random
 
-        drawn: float = await self.function().value("random", name, random, float)
-        return drawn
+        value: float = await self.function().value("random", name, random, float)
+        return value
 
     async def patched(self, name: Name) -> bool:
         """Chooses between new and old code after a deploy. It is False for a job that had passed
@@ -187,11 +187,11 @@ class Calls:
         """Declares that a step was renamed, so that a result saved as `old` is found as `new`. Call
         it before the step."""
         if asyncio._get_running_loop() is None:  # The function lives on the worker's event loop.
-            self._renamed(old, new)
+            self._rename_from_thread(old, new)
         else:
             self.function().rename(old, new)
 
-    def _renamed(self, old: Name, new: Name) -> None:
+    def _rename_from_thread(self, old: Name, new: Name) -> None:
         async def rename() -> None:
             self.function().rename(old, new)
 
@@ -365,23 +365,23 @@ class StepCaller:
     ) -> R: ...
     async def run(self, name: Name, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Runs a step like `Context.run`, with the options given to `with_options`."""
-        step = _step(function, args, kwargs)
+        step = _prepare_step(function, args, kwargs)
         return await self._calls.function().run(name, *step, self._options)
 
 
-def _step(
+def _prepare_step(
     function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[Callable[[], Awaitable[Any]], Any]:
     """Returns a callable that runs the step, and the step's return type."""
     if type(function) is not FunctionType:
-        _refuse_value(function)
-    is_async, returns = _kind_of(function)
+        _require_callable(function)
+    is_async, returns = _step_signature(function)
     if is_async:
         return partial(function, *args, **kwargs) if args or kwargs else function, returns
     return partial(_call_plain, function, *args, **kwargs), returns
 
 
-def _refuse_value(function: object) -> None:
+def _require_callable(function: object) -> None:
     if not callable(function):
         if inspect.iscoroutine(function):
             function.close()  # Avoids Python's warning that it was never awaited.
@@ -396,40 +396,43 @@ async def _call_plain(function: Callable[..., Any], /, *args: Any, **kwargs: Any
     return await value if inspect.isawaitable(value) else value
 
 
-def _kind_of(function: Callable[..., Any]) -> tuple[bool, Any]:
+def _step_signature(function: Callable[..., Any]) -> tuple[bool, Any]:
     """Returns whether the function is async, and its return annotation. The annotation is Any if it
     is missing or cannot be decoded from JSON."""
-    is_plain = type(function) is FunctionType
-    if is_plain and (known := _KINDS.get(function)) is not None:
-        return known
-    if is_plain and not function.__dict__:  # Lambdas and nested functions are new in each call.
-        found = _KINDS[function] = inspect.iscoroutinefunction(function), _annotated(function)
-        return found
+    is_function = type(function) is FunctionType
+    if is_function and (cached := _SIGNATURES.get(function)) is not None:
+        return cached
+    if is_function and not function.__dict__:  # Lambdas and nested functions are new in each call.
+        signature = _SIGNATURES[function] = (
+            inspect.iscoroutinefunction(function),
+            _return_annotation(function),
+        )
+        return signature
     if type(function) is MethodType and type(function.__func__) is FunctionType:
-        return _kind_of(function.__func__)
+        return _step_signature(function.__func__)
     is_async = inspect.iscoroutinefunction(function)
-    is_async = is_async or inspect.iscoroutinefunction(_method_of(function))
+    is_async = is_async or inspect.iscoroutinefunction(_call_method_of(function))
     target = getattr(function, "func", getattr(function, "function", function))  # partial, Task
     target = getattr(target, "__func__", target)  # a method
     if not isinstance(target, FunctionType):
-        target = _method_of(target)
-    is_other = type(target) is FunctionType and target is not function
-    found = is_async, _kind_of(target)[1] if is_other else _annotated(target)
-    if is_plain:
-        _KINDS[function] = found
-    return found
+        target = _call_method_of(target)
+    is_wrapped = type(target) is FunctionType and target is not function
+    signature = is_async, _step_signature(target)[1] if is_wrapped else _return_annotation(target)
+    if is_function:
+        _SIGNATURES[function] = signature
+    return signature
 
 
 # The keys are weak, because a closure may hold a job's data.
-_KINDS: WeakKeyDictionary[Any, tuple[bool, Any]] = WeakKeyDictionary()
+_SIGNATURES: WeakKeyDictionary[Any, tuple[bool, Any]] = WeakKeyDictionary()
 
 
-def _method_of(function: object) -> Any:
+def _call_method_of(function: object) -> Any:
     """Returns the `__call__` method of the object's class."""
     return inspect.getattr_static(type(function), "__call__", function)
 
 
-def _annotated(function: Callable[..., Any]) -> Any:
+def _return_annotation(function: Callable[..., Any]) -> Any:
     try:
         if type(function) is FunctionType and "return" not in function.__annotations__:
             return Any

@@ -89,11 +89,11 @@ class Saver:
     def field(self, value: Any) -> Any:
         """Saves one field. If that raises Unsavable, the field does not count towards the size
         limit."""
-        room = self.bytes_left
+        bytes_left_before = self.bytes_left
         try:
             return self.save(value)
         except Exception as error:
-            self.bytes_left = room
+            self.bytes_left = bytes_left_before
             if isinstance(error, Unsavable):
                 raise
             raise Unsavable(
@@ -125,14 +125,14 @@ class Saver:
         if value is None or isinstance(value, bool):
             return value
         if isinstance(value, Enum):
-            place = place_of(type(value))
-            if class_at(place) is None and isinstance(value, (str, int)):
+            class_path = place_of(type(value))
+            if class_at(class_path) is None and isinstance(value, (str, int)):
                 return self.save(value.value)  # The value compares equal to the member.
-            return self.tag("enum", self.save(value.value), place)
+            return self.tag("enum", self.save(value.value), class_path)
         if isinstance(value, BaseException):
             return self.tag("error", self._save_error(value, self))
-        if (found := http_exception_encoding.save(value, self)) is not None:
-            return self.tag(*found)
+        if (tagged_value := http_exception_encoding.save(value, self)) is not None:
+            return self.tag(*tagged_value)
         if (fields := _fields_of(value)) is not None:
             return self.tag("record", self.save(fields), place_of(type(value)))
         if isinstance(value, (Mapping, list, tuple, set, frozenset)):
@@ -249,25 +249,25 @@ _BUILT_IN: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def _instance(place: str, value: Any, *, is_enum: bool) -> Any:
-    kind: Any = class_at(place)
-    if kind is None:
+def _instance(class_path: str, value: Any, *, is_enum: bool) -> Any:
+    value_class: Any = class_at(class_path)
+    if value_class is None:
         raise Unsavable(
-            f"the value's class {place} is not imported here, or is defined inside a function"
+            f"the value's class {class_path} is not imported here, or is defined inside a function"
         )
-    if is_enum and issubclass(kind, Enum):
-        return kind(value)
-    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
-        return tuple.__new__(kind, [value[name] for name in kind._fields])
-    if hasattr(kind, "model_construct"):
-        return kind.model_construct(**value)
-    if issubclass(kind, msgspec.Struct) or kind is SimpleNamespace:
-        return kind(**value)
+    if is_enum and issubclass(value_class, Enum):
+        return value_class(value)
+    if issubclass(value_class, tuple) and hasattr(value_class, "_fields"):
+        return tuple.__new__(value_class, [value[name] for name in value_class._fields])
+    if hasattr(value_class, "model_construct"):
+        return value_class.model_construct(**value)
+    if issubclass(value_class, msgspec.Struct) or value_class is SimpleNamespace:
+        return value_class(**value)
     with suppress(TypeError):
-        names = [each.name for each in dataclasses.fields(kind)]
-        instance = object.__new__(kind)
+        names = [each.name for each in dataclasses.fields(value_class)]
+        instance = object.__new__(value_class)
         for name in names:
-            if name in value or not hasattr(kind, name):  # A new field may have a default.
+            if name in value or not hasattr(value_class, name):  # A new field may have a default.
                 object.__setattr__(instance, name, value[name])
         return instance
-    raise Unsavable(f"the value's class {place} has changed since the step's error was saved")
+    raise Unsavable(f"the value's class {class_path} has changed since the step's error was saved")

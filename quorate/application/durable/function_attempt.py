@@ -87,56 +87,70 @@ class Function:
         self._replay_queue = ReplayQueue(
             self._journal.saved, self._journal.unprompted, self.timers.resume
         )
-        self._live = ReplayQueue({})  # Orders the new results of concurrent calls.
-        self._knows_past = False
+        self._live_queue = ReplayQueue({})  # Orders the new results of concurrent calls.
+        self._has_read_journal = False
         self._began_at = time.monotonic()
         self._iterations_left = (
             0  # Not 0: the code may still be reacting to its last call or result.
         )
         self._saving_error: asyncio.Task[None] | None = None  # See `ERROR_OUTSIDE_STEPS`.
         # Results that the store has not acknowledged yet.
-        self._saving: dict[bytes, asyncio.Future[None]] = {}
-        self._room_asked_at = -math.inf
-        self._last_wait = context.attempt * NUMBERS
+        self._pending_saves: dict[bytes, asyncio.Future[None]] = {}
+        self._capacity_checked_at = -math.inf
+        self._last_wait_number = context.attempt * NUMBERS
         self.calls = 0  # How many calls have begun.
         self._open: dict[_Call, None] = {}  # The calls that have not ended.
-        self._received = 0  # The number of the last result that the code has received.
-        self._undecided: list[Decision] = []  # Made, but not saved yet.
-        self._deciding: asyncio.Task[None] | None = None  # Saves them.
+        self._last_received = 0  # The number of the last result that the code has received.
+        self._unsaved_decisions: list[Decision] = []  # Made, but not saved yet.
+        self._decision_saver: asyncio.Task[None] | None = None  # Saves them.
         # By its key, each timer of a task that awaits open calls, with those calls.
-        self._timed: dict[object, tuple[Timer, dict[_Call, None]]] = {}
+        self._calls_by_timer: dict[object, tuple[Timer, dict[_Call, None]]] = {}
         self._detached: dict[_Call, None] = {}  # Open calls that the function does not await yet.
         self._watched_main: asyncio.Task[Any] | None = None  # The main task, once it made a call.
-        self._awaited: set[asyncio.Task[Any]] = set()  # Tasks that may be under new timers.
-        self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
-        self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
+        self._newly_awaited_tasks: set[asyncio.Task[Any]] = (
+            set()
+        )  # Tasks that may be under new timers.
+        self._replayed_cancellations: set[asyncio.Future[None]] = (
+            set()
+        )  # Calls that await their cut-off.
+        self._sleeps: dict[
+            _Call, tuple[float, int]
+        ] = {}  # Earliest end, and `_last_received` then.
         # Work that continues for cancelled calls: a running thread, or a request in flight.
-        self._lingering: dict[bytes, asyncio.Task[None]] = {}
+        self._background_work: dict[bytes, asyncio.Task[None]] = {}
         self._threads: set[StepThreads] = set()  # of those calls
-        self._unanswered: set[bytes] = set()  # Names of cancelled calls whose last move was sent.
-        self._abandoned: dict[bytes, None] = {}  # Cancelled waits, which may have received events.
+        self._unacknowledged: set[bytes] = (
+            set()
+        )  # Names of cancelled calls whose last move was sent.
+        self._cancelled_waits: dict[
+            bytes, None
+        ] = {}  # Cancelled waits, which may have received events.
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._is_finishing = False  # The function has returned or raised.
         self._has_clean_up = False
-        self._announcing: asyncio.Task[None] | None = None  # Tells the cluster about the clean-up.
+        self._clean_up_announcer: asyncio.Task[None] | None = (
+            None  # Tells the cluster about the clean-up.
+        )
         self._cancelling: asyncio.Task[None] | None = None  # While a cancellation spreads.
         self._is_cancel_replayed = False  # The recorded cancellation awaits its turn.
         self._cancelled_task: asyncio.Task[Any] | None = None
         self._receives: dict[bytes, _Call] = {}  # Waits for messages that have not returned.
         self._event_waits: dict[bytes, _Call] = {}  # Waits for named events that have not returned.
-        self._unclaimed: frozenset[int] = frozenset()  # Message ids, as reported to the cluster.
+        self._unclaimed_messages: frozenset[int] = (
+            frozenset()
+        )  # Message ids, as reported to the cluster.
         # For each receive that has rejected a message: the wait at which it goes on if it is
         # cancelled and called again.
         self.next_receives: dict[bytes, Name] = {}
         # Counters for `now`, `uuid` and `random` without a name.
-        self._counts: dict[bytes, int] = {}
+        self._name_counters: dict[bytes, int] = {}
         self._patches: dict[bytes, bool] = {}
-        self._failed: list[BaseException] = []  # The final errors of steps.
-        self._is_new = False  # The replay is over, and new work has begun.
-        self._held: list[str] = []  # Log lines that may be repeats; see `silences`.
+        self._final_errors: list[BaseException] = []  # The final errors of steps.
+        self._is_replay_over = False  # The replay is over, and new work has begun.
+        self._buffered_log_lines: list[str] = []  # Log lines that may be repeats; see `silences`.
         self.expects_past = False  # The job has saved steps that were not read yet.
         self.waits = Waits(context, self, store)
-        store.listen(self._listen)
+        store.listen(self._on_store_update)
 
     # -- journal and replay state ----------------------------------------------------------------
 
@@ -145,27 +159,27 @@ class Function:
         return asyncio.Lock()
 
     @cached_property
-    def _asking_for_room(self) -> asyncio.Lock:
+    def _capacity_check_lock(self) -> asyncio.Lock:
         return asyncio.Lock()
 
     async def poll(self) -> None:
         """Reads new journal records, and wakes the waits that they end."""
         async with self._poll_lock:
             # Earlier results, which a replay would deliver first too.
-            before: list[asyncio.Future[None]] = []
+            earlier_saves: list[asyncio.Future[None]] = []
             for key, is_external in await self._journal.poll():
-                if key in self._saving:
-                    before.append(self._saving[key])
+                if key in self._pending_saves:
+                    earlier_saves.append(self._pending_saves[key])
                 elif is_external:
-                    if before:
-                        await asyncio.wait(before)
+                    if earlier_saves:
+                        await asyncio.wait(earlier_saves)
                     self.waits.wake(key)
-        if self._abandoned:
+        if self._cancelled_waits:
             self._report_unclaimed()
         if self._is_cancel_due:
             self._spawn(self._cancel_when_possible())
 
-    def _listen(self) -> None:
+    def _on_store_update(self) -> None:
         self.waits.wake_due()
         self._spawn(self.poll())
 
@@ -174,10 +188,10 @@ class Function:
         logged."""
         task = asyncio.get_running_loop().create_task(work, context=Variables())
         self._tasks.add(task)
-        task.add_done_callback(self._forget)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _forget(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
             task.exception()
@@ -202,16 +216,18 @@ class Function:
         """Returns whether a log line must be suppressed, because the function is replaying and has
         logged it before. A line after the last saved step may be new, so it is buffered for
         `held`."""
-        if self._is_new or not (self._journal.seen > self._journal.inherited or self.expects_past):
+        if self._is_replay_over or not (
+            self._journal.seen > self._journal.inherited or self.expects_past
+        ):
             return False
-        if line and self._journal.saved.keys() <= self._abandoned.keys():
-            self._held.append(line)
+        if line and self._journal.saved.keys() <= self._cancelled_waits.keys():
+            self._buffered_log_lines.append(line)
         return True
 
     def held(self) -> list[str]:
         """Returns and clears the log lines that were buffered during the replay because they may be
         new. The caller adds them to the job's log."""
-        held, self._held = self._held, []
+        held, self._buffered_log_lines = self._buffered_log_lines, []
         return held
 
     # -- calls -----------------------------------------------------------------------------------
@@ -236,38 +252,38 @@ class Function:
         """Starts a window of a few event loop iterations in which a new call or cancellation counts
         as caused by the last call or result. Outside it, a timer or I/O must be the cause."""
         if not self._iterations_left:
-            asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
+            asyncio.get_running_loop().call_soon(self._count_iteration, context=Variables())
         self._iterations_left = ITERATIONS_MAX
 
-    def _count_turn(self) -> None:
+    def _count_iteration(self) -> None:
         self._iterations_left -= 1
         if self._iterations_left:
-            asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
+            asyncio.get_running_loop().call_soon(self._count_iteration, context=Variables())
 
-    def _is_straight_line(self, step: _Call) -> bool:
+    def _can_use_fast_path(self, step: _Call) -> bool:
         """Returns whether a step can take the fast path for sequential code: the main task runs it,
         no other call is open, and no replay, race or cancellation is in progress. The fast path
-        skips `_enter`, `_take` and `_prepare_new_work`, which would only record the step's task.
-        This method records the task instead.
+        skips `_enter`, `_take_record` and `_prepare_new_work`, which would only record the step's
+        task. This method records the task instead.
 
         Invariant: this method tests every condition under which those three methods do more."""
-        past, task = self._journal, self._watched_main
+        journal, task = self._journal, self._watched_main
         if (
-            not self._is_new
+            not self._is_replay_over
             or task is not asyncio.current_task()
             or task is None
             or len(self._open) > 1
-            or past.saved
-            or past.unprompted
-            or past.cancellation
-            or (past.decisions and past.decisions.get(step.key))
+            or journal.saved
+            or journal.unprompted
+            or journal.cancellation
+            or (journal.decisions and journal.decisions.get(step.key))
             or self._replay_queue.is_giving
-            or self._lingering
-            or self._timed
+            or self._background_work
+            or self._calls_by_timer
             or self._sleeps
-            or self._undecided
-            or self._deciding
-            or self._abandoned
+            or self._unsaved_decisions
+            or self._decision_saver
+            or self._cancelled_waits
             or self._is_finishing
             or self.waits.has_left
             or self._context.cancelled
@@ -276,12 +292,14 @@ class Function:
         ):
             return False
         if not self.store.is_alone:
-            last = getattr(task.get_coro(), "cr_frame", None)
+            outermost_frame = getattr(task.get_coro(), "cr_frame", None)
             # The two frames below this one are those of `run` and of its caller in this package.
-            exists, step.is_clean_up = cancel_handler_detection.on_stack(sys._getframe(3), last)
-            if exists:
+            has_clean_up, step.is_clean_up = cancel_handler_detection.on_stack(
+                sys._getframe(3), outermost_frame
+            )
+            if has_clean_up:
                 self._has_clean_up = True
-            if step.is_clean_up or (self._has_clean_up and not past.has_clean_up):
+            if step.is_clean_up or (self._has_clean_up and not journal.has_clean_up):
                 return False
         step.runner = step.task = task
         return True
@@ -296,45 +314,45 @@ class Function:
         self._inspect_caller(call)
         if call.task is not self._watched_main or len(self._open) > 1:
             self._expect_reaction()
-        if not self._knows_past:
+        if not self._has_read_journal:
             await self.read_journal()
         if self._journal.unprompted:
             is_new = call.key not in self._journal.saved and call.key not in self._journal.opened
             if self._replay_queue.began(call.key, is_new=is_new):
                 call.is_unprompted = False  # That is recorded already.
         while decisions := self._journal.decisions.get(call.key):
-            await self._repeat(call, decisions)
-        if call.key in self._lingering:
+            await self._replay_decisions(call, decisions)
+        if call.key in self._background_work:
             # A step never runs concurrently with itself.
-            await asyncio.wait((self._lingering[call.key],))
+            await asyncio.wait((self._background_work[call.key],))
 
     async def read_journal(self) -> None:
         """Reads the step journal that earlier attempts have saved."""
         await self._journal.ready()
         self.waits.holds = self._journal.holds
         if not (self._journal.seen or self._journal.opened):
-            await self._wait_for_room()  # The remaining room is for functions that have begun.
+            await self._wait_for_capacity()  # The remaining room is for functions that have begun.
         for key in self._journal.unclaimed:
-            self._abandoned[key] = None
-        self._knows_past = True
+            self._cancelled_waits[key] = None
+        self._has_read_journal = True
         if self.expects_past:
             self.expects_past = False
             if self._journal.seen > self._journal.inherited:
-                self._held = []
+                self._buffered_log_lines = []
             elif self._journal.inherited and not self._journal.opened:  # This round has only begun.
                 for line in self.held():
                     self._context.log(line)
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_capacity(self) -> None:
         """Waits until the cluster has room to save another step. Like any wait, this takes no slot,
         and the function may be suspended. Clean-up after a cancellation is not held back."""
         while (pause := self._journal.room_pause_seconds) and not self._context.cancelled:
             since = self.store.time()
             await self.waits.until(since + pause)
-            async with self._asking_for_room:  # One request serves all parallel steps.
-                if self._room_asked_at <= since:
+            async with self._capacity_check_lock:  # One request serves all parallel steps.
+                if self._capacity_checked_at <= since:
                     await self.poll()
-                    self._room_asked_at = self.store.time()
+                    self._capacity_checked_at = self.store.time()
 
     @property
     def _is_lost(self) -> bool:
@@ -356,35 +374,35 @@ class Function:
             "another attempt continues this job, so this attempt is cancelled"
         )
 
-    def _take(self, call: _Call) -> StepView | None:
+    def _take_record(self, call: _Call) -> StepView | None:
         """Takes the saved record of this call, if there is one, and checks its kind."""
-        if (found := self._journal.saved.pop(call.key, None)) is None:
+        if (record := self._journal.saved.pop(call.key, None)) is None:
             return None
         key, kind = call.key, call.kind
-        call.result = found
-        before = found.kind if found.kind in ("step", "sleep") else "wait"
-        if before != kind:
+        call.result = record
+        saved_kind = record.kind if record.kind in ("step", "sleep") else "wait"
+        if saved_kind != kind:
             raise StepRefused(
-                f"{names.format_key(key)!r} was the name of a {before} in an earlier attempt "
+                f"{names.format_key(key)!r} was the name of a {saved_kind} in an earlier attempt "
                 f"of this job, and is the name of a {kind} now: give the {kind} a name of "
                 "its own"
             )
-        return found
+        return record
 
-    def _ask_turn(self, call: _Call, place: float) -> asyncio.Future[None]:
-        """Returns a future that is done when the replay reaches `place`. Pauses the call's
+    def _request_replay_turn(self, call: _Call, position: float) -> asyncio.Future[None]:
+        """Returns a future that is done when the replay reaches `position`. Pauses the call's
         timers."""
         if call.task is not None:
             asyncio.get_running_loop().call_soon(self.timers.pause, call.task, context=Variables())
-        return self._replay_queue.turn(place)
+        return self._replay_queue.turn(position)
 
-    async def _replay(self, call: _Call, place: float) -> None:
+    async def _replay(self, call: _Call, position: float) -> None:
         """Returns when the code is to receive the saved result of this call."""
-        await self._ask_turn(call, place)
-        past = self._journal
-        if self._is_cancel_due and past.last_step < past.cancellation < place:
+        await self._request_replay_turn(call, position)
+        journal = self._journal
+        if self._is_cancel_due and journal.last_step < journal.cancellation < position:
             await self._cancel_at(call)  # The wait has ended only after the cancellation.
-        self._received = max(self._received, int(place))
+        self._last_received = max(self._last_received, int(position))
 
     async def _prepare_new_work(self, call: _Call) -> None:
         """Waits until a call that has no saved result may start. The replay must be over, and the
@@ -394,8 +412,8 @@ class Function:
             await self._replay_queue.over()
         if len(self._open) > 1:
             await loop_iterations(ITERATIONS)  # Calls that the code has just cancelled notice it.
-        if self._timed:
-            for timer, calls in [*self._timed.values()]:
+        if self._calls_by_timer:
+            for timer, calls in [*self._calls_by_timer.values()]:
                 if timer.has_expired():
                     self._note_expired(next(iter(calls)))
         if self._sleeps:
@@ -403,18 +421,20 @@ class Function:
         if self._journal.cancellation:
             await self._cancel_at(call)
         if self._has_clean_up and not self._journal.has_clean_up:
-            self._announcing = self._announcing or self._spawn(self._announce_clean_up())
-            await asyncio.wait((self._announcing,))
+            self._clean_up_announcer = self._clean_up_announcer or self._spawn(
+                self._announce_clean_up()
+            )
+            await asyncio.wait((self._clean_up_announcer,))
         await self._save_outside_error(call)
-        if self._undecided or self._deciding is not None:
+        if self._unsaved_decisions or self._decision_saver is not None:
             await self.save_decisions()
         if self._is_refused and not (self._is_finishing and call.kind == "step"):
             await self._refuse()
-        if self._abandoned:
+        if self._cancelled_waits:
             self._report_unclaimed()
-        if not self._is_new:
-            self._is_new = True
-            self._held.clear()
+        if not self._is_replay_over:
+            self._is_replay_over = True
+            self._buffered_log_lines.clear()
 
     async def _await_due_sleeps(self) -> None:
         """Waits for the concurrent sleeps that may already be due, before new work starts. If a
@@ -424,7 +444,7 @@ class Function:
         due = [
             call.ended()
             for call, (earliest, received) in self._sleeps.items()
-            if earliest <= now and received != self._received
+            if earliest <= now and received != self._last_received
         ]
         if due:
             await asyncio.wait(due)
@@ -432,9 +452,9 @@ class Function:
 
     # -- decisions -------------------------------------------------------------------------------
 
-    def _decide(self, kind: str, call: _Call) -> Decision:
-        decision = Decision(kind, msgspec.json.decode(call.key), after=self._received)
-        self._undecided.append(decision)
+    def _record_decision(self, kind: str, call: _Call) -> Decision:
+        decision = Decision(kind, msgspec.json.decode(call.key), after=self._last_received)
+        self._unsaved_decisions.append(decision)
         return decision
 
     @property
@@ -443,15 +463,17 @@ class Function:
 
     def _note_unprompted(self, call: _Call) -> None:
         if call.is_unprompted and self._may_have_raced(call):
-            self._decide(UNPROMPTED, call).seconds = self._age
+            self._record_decision(UNPROMPTED, call).seconds = self._age
 
     def _may_have_raced(self, call: _Call) -> bool:
         """Returns whether this call may depend on a race: the code might not have made it if
         another open call had ended first. That is unlikely for a call in a background task while
         the function awaits other calls."""
-        if call.task is None or self._undecided or self._is_finishing:
+        if call.task is None or self._unsaved_decisions or self._is_finishing:
             return False
-        if self._timed and any(timer.has_expired() for timer, _ in self._timed.values()):
+        if self._calls_by_timer and any(
+            timer.has_expired() for timer, _ in self._calls_by_timer.values()
+        ):
             return False  # That timer is recorded.
         if call not in self._detached:
             # The main task may have made a call a turn before this task began.
@@ -482,7 +504,7 @@ class Function:
             self._saving_error = self._spawn(self._send_separately(move))
             is_final = isinstance(error, (NonRetryable, *context.non_retryable))
             if not is_final and context.failures < context.max_retries:
-                self._is_new = True
+                self._is_replay_over = True
                 context.log(
                     f"The clean-up step {names.format_key(call.key)!r} runs because of a "
                     f"{type(error).__name__} outside steps. If the job is retried, the retry will "
@@ -496,49 +518,51 @@ class Function:
 
     @property
     def has_unsaved_decisions(self) -> bool:
-        return bool(self._undecided) or self._deciding is not None
+        return bool(self._unsaved_decisions) or self._decision_saver is not None
 
     async def save_decisions(self) -> None:
         """Saves the pending decisions (records of cancelled calls and expired timers), and waits
         until all are saved."""
         while self.has_unsaved_decisions:
-            deciding = self._deciding = self._deciding or self._spawn(self._save_decisions())
+            deciding = self._decision_saver = self._decision_saver or self._spawn(
+                self._save_decisions()
+            )
             await asyncio.wait((deciding,))
             deciding.result()
 
     async def _save_decisions(self) -> None:
         await asyncio.sleep(0)  # `_note_timer` has run.
-        decisions, self._undecided = self._undecided, []
+        decisions, self._unsaved_decisions = self._unsaved_decisions, []
         try:
             await asyncio.gather(
                 *(self.send_move(each.as_move(), is_result=False) for each in decisions)
             )
         except BaseException:
-            self._undecided[:0] = decisions  # Nothing may go on without them.
+            self._unsaved_decisions[:0] = decisions  # Nothing may go on without them.
             raise
         finally:
-            self._deciding = None
+            self._decision_saver = None
 
     def _inspect_caller(self, call: _Call) -> None:
         """Inspects the calling code for clean-up blocks and for `asyncio.wait`."""
-        task, thread = asyncio.current_task(), waiting_call()
+        task, thread_wait = asyncio.current_task(), waiting_call()
         assert task is not None
         call.runner = task
-        if thread is None:
+        if thread_wait is None:
             call.task = task
             if task is not self._watched_main or asyncio_timeouts.may_be_awaited(task):
                 self._inspect_awaiters(call, task)
         if not self.store.is_alone:
             # The frames of this method and of `_enter` have no clean-up and are never the last.
             # A frame that held itself in a variable would also be left to the garbage collector.
-            top = sys._getframe(2) if thread is None else thread.frame
-            last = getattr(task.get_coro(), "cr_frame", None)
-            exists, is_running = cancel_handler_detection.on_stack(top, last)
-            if exists:
+            top = sys._getframe(2) if thread_wait is None else thread_wait.frame
+            outermost_frame = getattr(task.get_coro(), "cr_frame", None)
+            has_clean_up, is_running = cancel_handler_detection.on_stack(top, outermost_frame)
+            if has_clean_up:
                 self._has_clean_up = True
             if is_running:
                 call.is_clean_up = True
-                handled = sys.exception() if thread is None else thread.handled
+                handled = sys.exception() if thread_wait is None else thread_wait.handled
                 call.handled = handled or call.handled
 
     def _inspect_awaiters(self, call: _Call, task: asyncio.Task[Any]) -> None:
@@ -553,25 +577,27 @@ class Function:
             self._watched_main = task
             return
         awaiters = self._find_timers(call)
-        for each in [task, *awaiters] if is_new_task else ():
-            asyncio_timeouts.watch(each, self._task_awaited, self._wait_timed_out)
+        for awaiter in [task, *awaiters] if is_new_task else ():
+            asyncio_timeouts.watch(awaiter, self._task_awaited, self._wait_timed_out)
         if not self.store.is_alone:
-            for each in awaiters:
-                self._inspect_awaiter(call, each)
+            for awaiter in awaiters:
+                self._inspect_awaiter(call, awaiter)
         if not awaiters and task is self._context.main_task:
             self._watched_main = task
 
     def _inspect_awaiter(self, call: _Call, awaiter: asyncio.Task[Any]) -> None:
         """Marks a call as clean-up if a `finally` block or the like awaits its task, for example
         through `gather`."""
-        for step in steps_of(awaiter):
-            if frame := getattr(step, "cr_frame", None) or getattr(step, "ag_frame", None):
-                exists, is_running = cancel_handler_detection.of_frame(frame)
-                self._has_clean_up = self._has_clean_up or exists
+        for coroutine in steps_of(awaiter):
+            if frame := getattr(coroutine, "cr_frame", None) or getattr(
+                coroutine, "ag_frame", None
+            ):
+                has_clean_up, is_running = cancel_handler_detection.of_frame(frame)
+                self._has_clean_up = self._has_clean_up or has_clean_up
                 if is_running:
                     call.is_clean_up = True
                     # The exception that a suspended coroutine handles is its last referent.
-                    if isinstance(handled := gc.get_referents(step)[-1], BaseException):
+                    if isinstance(handled := gc.get_referents(coroutine)[-1], BaseException):
                         call.handled = handled
 
     def _find_timers(self, call: _Call) -> list[asyncio.Task[Any]]:
@@ -587,7 +613,7 @@ class Function:
         else:
             self._detached[call] = None
         for timer in self.timers.of_tasks(awaiters):
-            calls = self._timed.setdefault(timer.key, (timer, {}))[1]
+            calls = self._calls_by_timer.setdefault(timer.key, (timer, {}))[1]
             if call not in calls:
                 calls[call] = None
                 call.timers += (timer,)
@@ -598,42 +624,42 @@ class Function:
         for other in [*self._detached]:
             self._find_timers(other)
         for timer in call.timers:
-            calls = self._timed.get(timer.key, (timer, {}))[1]
+            calls = self._calls_by_timer.get(timer.key, (timer, {}))[1]
             calls.pop(call, None)
             if not calls:
-                self._timed.pop(timer.key, None)
+                self._calls_by_timer.pop(timer.key, None)
 
     def _task_awaited(self, task: asyncio.Task[Any]) -> None:
         """Handles the start of a wait for `task`, by scheduling a search for new timeouts around
         the open calls. The search is deferred because the awaiting code has not suspended yet."""
         if self._open and not task.get_loop().is_closed():
-            if not self._awaited:
+            if not self._newly_awaited_tasks:
                 task.get_loop().call_soon(self._find_new_timers, context=Variables())
-            self._awaited.add(task)
+            self._newly_awaited_tasks.add(task)
 
     def _find_new_timers(self) -> None:
-        tasks, self._awaited = self._awaited, set()
+        tasks, self._newly_awaited_tasks = self._newly_awaited_tasks, set()
         for call in self._open:
             if call.task in tasks or not tasks.isdisjoint(call.awaiters):
-                for each in self._find_timers(call):
-                    if not asyncio_timeouts.is_watched(each):
-                        asyncio_timeouts.watch(each, self._task_awaited, self._wait_timed_out)
+                for awaiter in self._find_timers(call):
+                    if not asyncio_timeouts.is_watched(awaiter):
+                        asyncio_timeouts.watch(awaiter, self._task_awaited, self._wait_timed_out)
 
     def _wait_timed_out(self, key: object) -> None:
-        if key not in self.timers.recorded and key in self._timed:
+        if key not in self.timers.recorded and key in self._calls_by_timer:
             self.timers.recorded.add(key)
-            call = next(iter(self._timed[key][1]))
-            self._timed_out(call, [[timer.key for timer in call.timers].index(key)])
+            call = next(iter(self._calls_by_timer[key][1]))
+            self._record_timeout(call, [[timer.key for timer in call.timers].index(key)])
 
     def _note_expired(self, call: _Call) -> None:
         """Records timers that have expired without cancelling this call, as around `shield`."""
-        if places := self.timers.claim(call.timers):
-            self._timed_out(call, places)
+        if positions := self.timers.claim(call.timers):
+            self._record_timeout(call, positions)
 
-    def _timed_out(self, call: _Call, places: list[int]) -> None:
+    def _record_timeout(self, call: _Call, positions: list[int]) -> None:
         if not self._is_finishing and not self._context.is_stopped:
-            decision = self._decide(TIMED_OUT, call)
-            decision.outer_timers, decision.is_late = places, call not in self._open
+            decision = self._record_decision(TIMED_OUT, call)
+            decision.outer_timers, decision.is_late = positions, call not in self._open
             if call.returned:  # The timer has expired while that result was on its way.
                 decision.after = min(decision.after, call.returned - 1)
 
@@ -641,11 +667,11 @@ class Function:
         """Releases the timers of an ended call after a delay, because the tasks that await it
         notice its end a few event loop iterations later."""
         if has_returned:
-            call.returned = self._received
+            call.returned = self._last_received
             self._note_expired(call)
         asyncio_timeouts.hold(call.timers, partial(self._forget_timers, call))
 
-    def _cut_off(self, call: _Call) -> bool:
+    def _on_call_cancelled(self, call: _Call) -> bool:
         """Handles the cancellation of a durable call. If the function's own code caused it, for
         example by a timeout, it is recorded for replays. Returns whether the caller must yield to
         the event loop, so that the timer that caused it can be identified."""
@@ -653,19 +679,19 @@ class Function:
         self.used.discard(key)
         if call.result is not None and call.kind != "sleep":
             self._journal.saved[key] = call.result  # For the next call with this name.
-        if key in self._unanswered:
-            self._unanswered.discard(key)
-            if key not in self._lingering:
+        if key in self._unacknowledged:
+            self._unacknowledged.discard(key)
+            if key not in self._background_work:
                 self._keep_in_background(key, self._flush())
         if self._is_finishing or self.waits.has_left or self._context.is_stopped:
             return False
         if call.kind == "wait":
-            self._abandoned[key] = None
+            self._cancelled_waits[key] = None
         if call.is_cut_off_again:
             return False
         if number := call.wait or self._journal.opened.pop(key, (0, 0.0))[0]:
             self._keep_in_background(key, self._flush(StepMove("close", key, wait=number)))
-        decision = self._decide(CUT_OFF, call)
+        decision = self._record_decision(CUT_OFF, call)
         if call.is_unprompted:
             decision.seconds = self._age
         if call.task is not None:
@@ -677,15 +703,15 @@ class Function:
         assert call.task is not None
         if call.task.done():
             return
-        known = {timer.key for timer in call.timers}
-        found = self.timers.of_tasks(asyncio_timeouts.with_awaiters(call.task)[1:])
-        outer = [*call.timers, *(timer for timer in found if timer.key not in known)]
+        known_keys = {timer.key for timer in call.timers}
+        awaiter_timers = self.timers.of_tasks(asyncio_timeouts.with_awaiters(call.task)[1:])
+        outer = [*call.timers, *(timer for timer in awaiter_timers if timer.key not in known_keys)]
         decision.outer_timers = self.timers.claim(outer)
         decision.timers = self.timers.claim(self.timers.of_tasks([call.task]))
         if decision.timers or decision.outer_timers:
             decision.seconds = 0.0
 
-    async def _repeat(self, call: _Call, recorded: deque[Decision]) -> None:
+    async def _replay_decisions(self, call: _Call, recorded: deque[Decision]) -> None:
         """Replays the cancellation and the timeouts (decisions) that an earlier attempt saved for
         this call. Decisions after a cancellation belong to the next call with the same name."""
         seconds = 0.0
@@ -694,33 +720,36 @@ class Function:
             seconds = max(seconds, decision.wait_seconds)
             call.is_cut_off_again = call.is_cut_off_again or decision.kind == CUT_OFF
             # This also happens if an earlier decision has ended the call by then.
-            turn = self._ask_turn(call, decision.place)
+            turn = self._request_replay_turn(call, decision.place)
             turn.add_done_callback(
                 partial(self._apply_decision, call, decision), context=Variables()
             )
             self._is_cancel_replayed = self._is_cancel_replayed or decision.kind == JOB_CANCELLED
         if call.is_cut_off_again:
-            await self._await_cut_off(call, seconds)
+            await self._await_recorded_cancel(call, seconds)
 
     def _apply_decision(self, call: _Call, decision: Decision, _: object) -> None:
         if decision.kind == JOB_CANCELLED:
             self._cancel(None)
         elif call.task is not None and (decision.timers or decision.outer_timers):
-            self._spawn(self._fire(call, call.task, decision))
+            self._spawn(self._fire_timers(call, call.task, decision))
 
-    async def _fire(self, call: _Call, task: asyncio.Task[Any], decision: Decision) -> None:
+    async def _fire_timers(self, call: _Call, task: asyncio.Task[Any], decision: Decision) -> None:
         for _ in range(ITERATIONS_MAX):  # The code may still be on its way to the timer.
             if call not in self._open or max(decision.outer_timers, default=-1) < len(call.timers):
                 break
             self._find_timers(call)
             await asyncio.sleep(0)
-        own = self.timers.of_tasks([task]) if call in self._open else []
-        for found, places in ((call.timers, decision.outer_timers), (own, decision.timers)):
-            for place in places:
-                if place < len(found):
-                    self.timers.fire(found[place])
+        task_timers = self.timers.of_tasks([task]) if call in self._open else []
+        for timers, positions in (
+            (call.timers, decision.outer_timers),
+            (task_timers, decision.timers),
+        ):
+            for position in positions:
+                if position < len(timers):
+                    self.timers.fire(timers[position])
 
-    async def _await_cut_off(self, call: _Call, seconds: float) -> None:
+    async def _await_recorded_cancel(self, call: _Call, seconds: float) -> None:
         """Waits for the cancellation that an earlier attempt recorded for this call. Returns if
         nothing is left that could cancel it, as after a deploy that removed a timeout, or after the
         retry of a concurrent step that had failed. A timer that cannot be seen, such as that of
@@ -730,7 +759,7 @@ class Function:
         while True:
             check: asyncio.Future[None] = loop.create_future()
             timer = loop.call_later(pause, self._check_stuck, check, context=Variables())
-            self._replayed_cuts.add(check)
+            self._replayed_cancellations.add(check)
             try:
                 await check
             except _NotStuck:
@@ -739,14 +768,16 @@ class Function:
                 call.is_cut_off_again = call.is_idle = False
                 return
             finally:
-                self._replayed_cuts.discard(check)
+                self._replayed_cancellations.discard(check)
                 timer.cancel()
 
     def _check_stuck(self, check: asyncio.Future[None]) -> None:
         if check.done():
             return
-        is_idle = not (self._replay_queue.is_giving or self._live.is_giving or self._lingering)
-        if is_idle and self.waits.is_all_waiting(self._replayed_cuts):
+        is_idle = not (
+            self._replay_queue.is_giving or self._live_queue.is_giving or self._background_work
+        )
+        if is_idle and self.waits.is_all_waiting(self._replayed_cancellations):
             check.set_result(None)
         else:
             check.set_exception(_NotStuck())
@@ -755,11 +786,11 @@ class Function:
 
     def _keep_in_background(self, key: bytes, work: Coroutine[Any, Any, None]) -> None:
         def forget(task: asyncio.Task[None]) -> None:
-            if self._lingering.get(key) is task:
-                del self._lingering[key]
+            if self._background_work.get(key) is task:
+                del self._background_work[key]
 
-        self._lingering[key] = self._spawn(work)
-        self._lingering[key].add_done_callback(forget)
+        self._background_work[key] = self._spawn(work)
+        self._background_work[key].add_done_callback(forget)
 
     def _flush(self, move: StepMove = ASKS) -> Coroutine[Any, Any, None]:
         """Sends a move at once, and returns a coroutine that waits for the response. Responses are
@@ -789,18 +820,18 @@ class Function:
         await self.send_move(
             StepMove("completed", key, Raw(text), began, tries.seconds), is_result=False
         )
-        self._journal.saved[key] = _completed(text, began)
+        self._journal.saved[key] = _completed_record(text, began)
 
     @property
     def is_busy(self) -> bool:
         """Whether work for cancelled calls is still running outside the function's own tasks."""
-        return bool(self._lingering)
+        return bool(self._background_work)
 
     @property
     def is_unfinished(self) -> bool:
         """Whether a durable call is still open, or background work of a cancelled call still
         runs."""
-        return bool(self._open or self._lingering)
+        return bool(self._open or self._background_work)
 
     @property
     def needs_finish(self) -> bool:
@@ -810,7 +841,7 @@ class Function:
             self.is_unfinished
             or bool(self._receives or self._event_waits)
             or self._context.is_cleaning_up
-            or bool(self._journal.unclaimed or self._abandoned)
+            or bool(self._journal.unclaimed or self._cancelled_waits)
         )
 
     async def finish(
@@ -871,7 +902,7 @@ class Function:
                     threads.interrupt()
                 if now >= give_up_at or (self._is_lost and not self._threads and not self._open):
                     return
-            ends = [*(call.ended() for call in self._open), *self._lingering.values()]
+            ends = [*(call.ended() for call in self._open), *self._background_work.values()]
             seconds = min(max(min(interrupt_at, give_up_at) - now, STUCK_SECONDS), STOP_SECONDS)
             with suppress(asyncio.CancelledError):
                 await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
@@ -898,21 +929,21 @@ class Function:
             return False
         if self._is_cancel_replayed:
             return False
-        decisions = (each for some in self._journal.decisions.values() for each in some)
-        return self._is_new or all(each.kind != JOB_CANCELLED for each in decisions)
+        decisions = (each for recorded in self._journal.decisions.values() for each in recorded)
+        return self._is_replay_over or all(each.kind != JOB_CANCELLED for each in decisions)
 
     async def _cancel_when_possible(self) -> None:
         """Delivers the job's cancellation once no replay or clean-up is in progress. It waits up to
         STOP_SECONDS for an open durable call, so that a replay can cancel at the same point."""
         loop = asyncio.get_running_loop()
-        latest = loop.time() + STOP_SECONDS
+        deadline = loop.time() + STOP_SECONDS
         while self._is_cancel_due:
             await self._replay_queue.over()
-            await self._live.over()
+            await self._live_queue.over()
             await self._await_clean_up()
             if not self._is_cancel_due:
                 return
-            if self._open or loop.time() >= latest:
+            if self._open or loop.time() >= deadline:
                 self._cancel(next(iter(self._open), None))
             await asyncio.sleep(STUCK_SECONDS)
 
@@ -931,7 +962,7 @@ class Function:
                 self._cancelled_task = None
                 task.uncancel()  # Otherwise the function could not leave during a long clean-up.
             await self._stop_threads()
-            if self._abandoned:
+            if self._cancelled_waits:
                 await self._await_stopping_calls()
 
     async def _await_clean_up(self) -> None:
@@ -945,7 +976,7 @@ class Function:
     async def _stop_threads(self) -> None:
         """Stops the threads of cancelled steps, because clean-up must not undo a running step."""
         while self._threads:
-            await asyncio.wait(self._lingering.values(), timeout=STOP_SECONDS)
+            await asyncio.wait(self._background_work.values(), timeout=STOP_SECONDS)
             for threads in self._threads:
                 threads.interrupt()
 
@@ -953,7 +984,11 @@ class Function:
         """Waits for the called jobs that are being stopped. The clean-up must not compensate for a
         called job that is still running. The function's wait for that job is closed, so nothing
         reports its end, and this method polls."""
-        if closing := [self._lingering[key] for key in self._abandoned if key in self._lingering]:
+        if closing := [
+            self._background_work[key]
+            for key in self._cancelled_waits
+            if key in self._background_work
+        ]:
             await asyncio.wait(closing)
         await self.poll()
         pause = STUCK_SECONDS
@@ -967,7 +1002,7 @@ class Function:
         if self._context.cancelled or self._is_finishing:
             return
         if call is not None:
-            self._decide(JOB_CANCELLED, call)
+            self._record_decision(JOB_CANCELLED, call)
         self._context.begin_clean_up()
         self._cancelled_task = self._context.main_task
         if self._cancelled_task is not None:
@@ -1001,7 +1036,7 @@ class Function:
 
     def fail_for_good(self, error: BaseException) -> NoReturn:
         """Raises an error that every later attempt would raise too, and marks it as final."""
-        self._failed.append(error)
+        self._final_errors.append(error)
         raise error
 
     def has_raised(self, error: BaseException) -> bool:
@@ -1009,7 +1044,7 @@ class Function:
         help."""
         if isinstance(error, BaseExceptionGroup):
             return any(map(self.has_raised, error.exceptions))
-        return any(error is each for each in self._failed)
+        return any(error is each for each in self._final_errors)
 
     async def send_move(self, move: StepMove, *, is_result: bool = True) -> MoveAnswer:
         """Sends a move to the store, and retries while the cluster is full. Raises StepRefused if
@@ -1028,14 +1063,16 @@ class Function:
                     has_missed = self._journal.note_saved(number)
                     if is_end:
                         if has_missed and (is_concurrent or self._has_clean_up):
-                            with self._live.keeping(number):  # Later results wait.
+                            with self._live_queue.keeping(number):  # Later results wait.
                                 await self.poll()
-                        if len(self._open) > 1 or self._live.is_giving:  # `_has_concurrent_calls`
-                            await self._live.turn(number)
-                        self._received = max(self._received, number)
+                        if (
+                            len(self._open) > 1 or self._live_queue.is_giving
+                        ):  # `_has_concurrent_calls`
+                            await self._live_queue.turn(number)
+                        self._last_received = max(self._last_received, number)
                     return answer
             except asyncio.CancelledError:
-                self._unanswered.add(move.name)  # It reaches the store all the same.
+                self._unacknowledged.add(move.name)  # It reaches the store all the same.
                 raise
             if answer.code in FULL:
                 await self._pause_after_refusal(move)
@@ -1063,30 +1100,30 @@ class Function:
             self._context.waits(-1)
 
     async def _save(self, move: StepMove) -> MoveAnswer:
-        saved = self._saving[move.name] = asyncio.get_running_loop().create_future()
+        saved = self._pending_saves[move.name] = asyncio.get_running_loop().create_future()
         try:
             return await self.store.send_move(move)
         finally:
-            self._saving.pop(move.name, None)
+            self._pending_saves.pop(move.name, None)
             saved.set_result(None)
 
     @property
     def _has_concurrent_calls(self) -> bool:
         """Whether other calls are in progress. Concurrent results are delivered in their saved
         order, a few loop iterations apart, so that a race has the same winner in later attempts."""
-        return len(self._open) > 1 or self._live.is_giving
+        return len(self._open) > 1 or self._live_queue.is_giving
 
     # -- steps -----------------------------------------------------------------------------------
 
     async def run(self, name: Name, call: Call, returns: Any, options: Options = NO_OPTIONS) -> Any:
         """Runs `call` as a step, or returns the result that an earlier attempt has saved."""
-        if (around := STEP.get()) is not None:
-            around.has_nested_steps = True
+        if (enclosing_step := STEP.get()) is not None:
+            enclosing_step.has_nested_steps = True
             return await call()  # A nested step is part of the enclosing step.
         step = self._begin(name, "step")
-        if self._is_straight_line(step):
+        if self._can_use_fast_path(step):
             try:  # This is `async with step`, without its two coroutines.
-                value = await self._try(step, call, decoder_of(returns), options, None)
+                value = await self._run_with_retries(step, call, decoder_of(returns), options, None)
             except BaseException as error:
                 await step.__aexit__(type(error))
                 raise
@@ -1095,33 +1132,33 @@ class Function:
         async with step:
             await self._enter(step)
             decode = decoder_of(returns)
-            found = self._take(step)
-            if found is None or found.status == "retrying":
+            record = self._take_record(step)
+            if record is None or record.status == "retrying":
                 await self._prepare_new_work(step)
-                return await self._try(step, call, decode, options, found)
-            await self._replay(step, found.number)
-            if found.status == "failed":
-                self.fail_for_good(saved_errors.restore_error(found.result))
-            return read_as(decode, bytes(found.result), step.key)
+                return await self._run_with_retries(step, call, decode, options, record)
+            await self._replay(step, record.number)
+            if record.status == "failed":
+                self.fail_for_good(saved_errors.restore_error(record.result))
+            return read_as(decode, bytes(record.result), step.key)
 
-    async def _try(
+    async def _run_with_retries(
         self,
         step: _Call,
         call: Call,
         decode: payloads.Decoder,
         options: Options,
-        found: StepView | None,
+        record: StepView | None,
     ) -> Any:
-        key, past, task = step.key, self._journal, step.runner
+        key, journal, task = step.key, self._journal, step.runner
         assert task is not None
-        began = past.seen + past.own
+        began = journal.seen + journal.own
         tries = StepRetries(self._context, key, options)
-        if found is not None or key in past.first_names or key in self._cancelled_steps:
-            await self._resume_step(step, tries, found)
+        if record is not None or key in journal.first_names or key in self._cancelled_steps:
+            await self._resume_step(step, tries, record)
         while True:
-            is_short = past.room_pause_seconds or past.seen + past.own >= STEPS_MAX
-            if is_short or not self.store.is_held():
-                await self._await_permission(step)
+            is_near_limit = journal.room_pause_seconds or journal.seen + journal.own >= STEPS_MAX
+            if is_near_limit or not self.store.is_held():
+                await self._await_ownership_and_capacity(step)
             threads, text = StepThreads(key), None
             token = STEP.set(threads)
             try:
@@ -1135,47 +1172,51 @@ class Function:
                     answer = await self.send_move(move)
                     if move.kind == "failed":
                         assert isinstance(move.value, Raw)
-                        again = saved_errors.restore_error(
+                        restored_error = saved_errors.restore_error(
                             move.value
                         )  # the copy that later attempts raise
-                        self._failed.append(again)
-                        raise again.with_traceback(error.__traceback__) from again.__cause__
+                        self._final_errors.append(restored_error)
+                        raise restored_error.with_traceback(
+                            error.__traceback__
+                        ) from restored_error.__cause__
                     stream_chunks.void(self._context, key)
-                    await self._pause(step, self.store.time() + answer.seconds)
+                    await self._wait_before_retry(step, self.store.time() + answer.seconds)
                     continue
                 finally:
                     STEP.reset(token)
                 text = text_of(value, key)
                 if self._context.has_sent and (chunks := self._context.sending) is not None:
                     await chunks.taken()  # A replay of the step sends no chunks.
-                if self._unanswered:
-                    self._unanswered.discard(key)
+                if self._unacknowledged:
+                    self._unacknowledged.discard(key)
                 await self.send_move(StepMove("completed", key, Raw(text), began, tries.seconds))
             except asyncio.CancelledError:
                 self._cancelled_steps.add(key)
-                if text is not None and key in self._unanswered:
-                    step.result = _completed(text, began)
+                if text is not None and key in self._unacknowledged:
+                    step.result = _completed_record(text, began)
                 elif (text is not None and not self._is_lost) or threads.left:
                     self._threads.add(threads)
                     self._keep_in_background(key, self._save_late(key, threads, tries, began, text))
                 raise
             return read_as(decode, text, key)
 
-    async def _resume_step(self, step: _Call, tries: StepRetries, found: StepView | None) -> None:
+    async def _resume_step(self, step: _Call, tries: StepRetries, record: StepView | None) -> None:
         """Resumes a step that may have been tried before, perhaps under another name."""
         if step.key in self._cancelled_steps:
             stream_chunks.void(self._context, step.key)
         for earlier in self._journal.earlier_names(step.key):  # Its stream chunks have these names.
             stream_chunks.void(self._context, earlier)
-        if found is not None:  # All tries so far have failed.
-            tries.resume_from(found.result)
-            await self._pause(step, self._journal.due_of(found) if found.due_seconds else 0.0)
+        if record is not None:  # All tries so far have failed.
+            tries.resume_from(record.result)
+            await self._wait_before_retry(
+                step, self._journal.due_of(record) if record.due_seconds else 0.0
+            )
 
-    async def _await_permission(self, step: _Call) -> None:
+    async def _await_ownership_and_capacity(self, step: _Call) -> None:
         """Returns when this attempt certainly owns the job, and the cluster can save a result."""
         if self._journal.room_pause_seconds:
             step.is_idle = True
-            await self._wait_for_room()
+            await self._wait_for_capacity()
             step.is_idle = False
         if self.known >= STEPS_MAX:
             raise StepRefused(
@@ -1186,7 +1227,7 @@ class Function:
         if not self.store.is_held():
             await held(self.store, self.send_move)
 
-    async def _pause(self, step: _Call, until: float) -> None:
+    async def _wait_before_retry(self, step: _Call, until: float) -> None:
         """Waits between two tries of a step."""
         step.is_idle = True
         if self._is_finishing:
@@ -1210,9 +1251,9 @@ class Function:
         Calls inside a step are not counted."""
         if STEP.get() is not None:
             return kind
-        counted = names.key_of(kind)
-        self._counts[counted] = self._counts.get(counted, 0) + 1
-        return *(kind if isinstance(kind, tuple) else (kind,)), self._counts[counted]
+        counter_key = names.key_of(kind)
+        self._name_counters[counter_key] = self._name_counters.get(counter_key, 0) + 1
+        return *(kind if isinstance(kind, tuple) else (kind,)), self._name_counters[counter_key]
 
     def has_saved(self, name: Name) -> bool:
         """Returns whether an earlier attempt has saved this step, and the replay has not reached
@@ -1223,10 +1264,15 @@ class Function:
         """Returns whether an earlier attempt certainly received `found`, the result of `wait`, and
         then continued without running `step`. Later saved steps do not prove that if the wait was
         cancelled, or if they may belong to a concurrent task."""
-        past, key = self._journal, names.key_of(step)
-        if self._is_new or self._open or past.last_step <= found.number or key in past.saved:
+        journal, key = self._journal, names.key_of(step)
+        if (
+            self._is_replay_over
+            or self._open
+            or journal.last_step <= found.number
+            or key in journal.saved
+        ):
             return False
-        return key not in past.decisions and names.key_of(wait) not in past.decisions
+        return key not in journal.decisions and names.key_of(wait) not in journal.decisions
 
     def send_in_background(self, move: StepMove) -> None:
         """Sends an idempotent move without waiting. The attempt does not end before the
@@ -1241,12 +1287,17 @@ class Function:
         if self.store.is_alone:
             return
         saved = self._journal.saved
-        held = (saved[key].message_id for key in self._abandoned if key in saved)
-        known, self._unclaimed = self._unclaimed, frozenset(int(each) for each in held if each)
-        if not known <= self._unclaimed:  # A receive has taken one over: 0 withdraws all reports.
+        held = (saved[key].message_id for key in self._cancelled_waits if key in saved)
+        reported, self._unclaimed_messages = (
+            self._unclaimed_messages,
+            frozenset(int(each) for each in held if each),
+        )
+        if (
+            not reported <= self._unclaimed_messages
+        ):  # A receive has taken one over: 0 withdraws all reports.
             self.send_in_background(StepMove("give_back", wait=0))
-            known = frozenset()
-        for message_id in sorted(self._unclaimed - known):
+            reported = frozenset()
+        for message_id in sorted(self._unclaimed_messages - reported):
             self.send_in_background(StepMove("give_back", wait=message_id))
 
     async def _return_unconsumed(self, *, begins_again: bool) -> None:
@@ -1256,21 +1307,21 @@ class Function:
         receives, self._receives = self._receives, {}
         if begins_again:
             receives |= self._event_waits
-        if not (receives or self._abandoned) or self._is_lost:
+        if not (receives or self._cancelled_waits) or self._is_lost:
             return
         for key, call in receives.items():  # An open receive could take a message at any time.
             number = call.wait or self._journal.opened.get(key, (0, 0.0))[0]
-            if number and (key not in self._abandoned or key in self._journal.opened):
+            if number and (key not in self._cancelled_waits or key in self._journal.opened):
                 await self.store.send_move(StepMove("close", key, wait=number))
         if receives:
             await self.poll()
-        for key in {**receives, **self._abandoned}:
-            if (found := self._journal.saved.get(key)) is None:
+        for key in {**receives, **self._cancelled_waits}:
+            if (record := self._journal.saved.get(key)) is None:
                 continue
-            if found.message_id:
-                await self.store.send_move(StepMove("give_back", key, wait=int(found.message_id)))
-            elif begins_again and found.kind == "event" and found.status == "completed":
-                number = self._journal.origins.get(found.number, found.number)
+            if record.message_id:
+                await self.store.send_move(StepMove("give_back", key, wait=int(record.message_id)))
+            elif begins_again and record.kind == "event" and record.status == "completed":
+                number = self._journal.origins.get(record.number, record.number)
                 await self.store.send_move(StepMove("give_back", key, known=number))
 
     async def patched(self, name: Name) -> bool:
@@ -1283,7 +1334,7 @@ class Function:
             )
         full_name = ("patched", *(name if isinstance(name, tuple) else (name,)))
         key = names.key_of(full_name)
-        if not self._knows_past:
+        if not self._has_read_journal:
             await self.read_journal()
         if key not in self._patches:
             self._patches[key] = key in self._journal.saved or not self._has_unreplayed_steps()
@@ -1294,13 +1345,17 @@ class Function:
     def _has_unreplayed_steps(self) -> bool:
         """Returns whether earlier attempts have saved something that the replay has not reached
         yet."""
-        past, reached = self._journal, self._received
-        if self._is_new:
+        journal, reached = self._journal, self._last_received
+        if self._is_replay_over:
             return False
-        ahead = [key for key, item in past.saved.items() if item.number > reached]
-        ahead += [key for key, some in past.decisions.items() if some and some[0].place > reached]
-        ahead += past.opened
-        return any(key not in self.used and key not in self._abandoned for key in ahead)
+        unreplayed = [key for key, item in journal.saved.items() if item.number > reached]
+        unreplayed += [
+            key
+            for key, recorded in journal.decisions.items()
+            if recorded and recorded[0].place > reached
+        ]
+        unreplayed += journal.opened
+        return any(key not in self.used and key not in self._cancelled_waits for key in unreplayed)
 
     # -- waits -----------------------------------------------------------------------------------
 
@@ -1314,22 +1369,22 @@ class Function:
         async with self._begin(name, "sleep") as call:
             key = call.key
             await self._enter(call)
-            found = self._take(call)
-            if found is not None and found.status != "waiting":
-                await self._replay(call, self._journal.place_of(found))
+            record = self._take_record(call)
+            if record is not None and record.status != "waiting":
+                await self._replay(call, self._journal.place_of(record))
                 return
-            if found is None:
+            if record is None:
                 seconds = to_seconds(duration)
-            was_concurrent = found is not None or len(self._open) > 1
+            was_concurrent = record is not None or len(self._open) > 1
             await self._prepare_new_work(call)
             calls, began = self.calls, self.known
-            if found is None:
-                self._sleeps[call] = self.store.time() + seconds, self._received
+            if record is None:
+                self._sleeps[call] = self.store.time() + seconds, self._last_received
                 await self.send_move(StepMove("sleep", key, began=began, seconds=seconds))
                 due = self.store.time() + seconds
             else:
-                due = self._journal.due_of(found)
-                self._sleeps[call] = due - self._journal.read_seconds, self._received
+                due = self._journal.due_of(record)
+                self._sleeps[call] = due - self._journal.read_seconds, self._last_received
             await self.waits.until(due)
             # With concurrent calls, the order of results matters.
             if was_concurrent or self.calls != calls:
@@ -1338,10 +1393,10 @@ class Function:
     async def event(self, name: Name, events: tuple[str, ...], timeout: Duration) -> Event | None:
         """Waits durably for one of `events`, or returns None after `timeout`; see
         `Context.event`."""
-        found = await self.wait(name, StepMove("wait", seconds=end_of(timeout), events=events))
-        if found is None:
+        record = await self.wait(name, StepMove("wait", seconds=end_of(timeout), events=events))
+        if record is None:
             return None
-        return Event(found.event or "", msgspec.json.decode(found.result))
+        return Event(record.event or "", msgspec.json.decode(record.result))
 
     async def wait(
         self, name: Name, wanted: StepMove, value: Callable[[], Awaitable[Raw]] | None = None
@@ -1358,79 +1413,85 @@ class Function:
             elif wanted.events:
                 self._event_waits[call.key] = call
             await self._enter(call)
-            if call.key in self._abandoned:  # Its earlier wait may have ended before it was closed.
+            if (
+                call.key in self._cancelled_waits
+            ):  # Its earlier wait may have ended before it was closed.
                 await self.poll()
-            found = self._take(call)
-            if found is None:
+            record = self._take_record(call)
+            if record is None:
                 await self._prepare_new_work(call)
-                found = await self._wait_for(call, wanted, value)
+                record = await self._wait_for(call, wanted, value)
             else:
-                await self._replay(call, found.number)
-            self._abandoned.pop(call.key, None)
+                await self._replay(call, record.number)
+            self._cancelled_waits.pop(call.key, None)
             self._receives.pop(call.key, None)
             self._event_waits.pop(call.key, None)
-            if self._unclaimed:
+            if self._unclaimed_messages:
                 self._report_unclaimed()
-        return None if found is None or found.status == "missed" else found
+        return None if record is None or record.status == "missed" else record
 
     async def _wait_for(
-        self, call: _Call, wanted: StepMove, value: Callable[[], Awaitable[Raw]] | None
+        self, call: _Call, move: StepMove, value: Callable[[], Awaitable[Raw]] | None
     ) -> StepView | None:
         key = call.key
         call.wait, due = self._journal.opened.pop(key, (0, math.inf))
         if not call.wait:
-            if self._abandoned and (found := await self._take_over(call, wanted)) is not None:
-                return found
-            to_seconds(wanted.seconds)
+            if self._cancelled_waits and (record := await self._take_over(call, move)) is not None:
+                return record
+            to_seconds(move.seconds)
             if value is not None:
-                wanted = replace(wanted, value=await value())
-            self._last_wait = call.wait = self._last_wait + 1
-            await self.send_move(replace(wanted, name=key, began=self.known, wait=call.wait))
-            due = self.store.time() + (wanted.seconds or math.inf)
-        return await self._ended(call, due)
+                move = replace(move, value=await value())
+            self._last_wait_number = call.wait = self._last_wait_number + 1
+            await self.send_move(replace(move, name=key, began=self.known, wait=call.wait))
+            due = self.store.time() + (move.seconds or math.inf)
+        return await self._await_wait_result(call, due)
 
-    async def _take_over(self, call: _Call, wanted: StepMove) -> StepView | None:
+    async def _take_over(self, call: _Call, move: StepMove) -> StepView | None:
         """Passes an event or message that a cancelled wait received on to this wait, and returns
         its record, or None if none matches. A cancelled wait must not consume anything."""
-        if not wanted.events:
+        if not move.events:
             return None
-        saved, left = self._journal.saved, await self._cancelled_waits_for(wanted)
-        if left and wanted.kind == "receive":
-            held = {saved[key].event for key in left}
-            if others := tuple(topic for topic in wanted.events if topic not in held):
-                self._fetch_oldest_message(others)
-                left = await self._cancelled_waits_for(wanted)
-        if not left:
+        saved, candidates = self._journal.saved, await self._cancelled_waits_for(move)
+        if candidates and move.kind == "receive":
+            held = {saved[key].event for key in candidates}
+            if other_topics := tuple(topic for topic in move.events if topic not in held):
+                self._fetch_oldest_message(other_topics)
+                candidates = await self._cancelled_waits_for(move)
+        if not candidates:
             return None
-        source = min(left, key=lambda key: int(saved[key].message_id or saved[key].number))
-        del self._abandoned[source]
-        found = call.result = saved.pop(source)
-        of, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
+        source = min(candidates, key=lambda key: int(saved[key].message_id or saved[key].number))
+        del self._cancelled_waits[source]
+        record = call.result = saved.pop(source)
+        call_name, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
         await self.send_move(
-            Decision(TOOK_OVER, of, source=source_name, after=self.known).as_move()
+            Decision(TOOK_OVER, call_name, source=source_name, after=self.known).as_move()
         )
-        return found
+        return record
 
-    async def _cancelled_waits_for(self, wanted: StepMove) -> list[bytes]:
+    async def _cancelled_waits_for(self, move: StepMove) -> list[bytes]:
         """Returns the cancelled waits that hold an event or message which this wait accepts."""
         saved = self._journal.saved
-        if unknown := [key for key in self._abandoned if key not in saved and key not in self.used]:
-            if closing := [self._lingering[key] for key in unknown if key in self._lingering]:
+        if unknown := [
+            key for key in self._cancelled_waits if key not in saved and key not in self.used
+        ]:
+            if closing := [
+                self._background_work[key] for key in unknown if key in self._background_work
+            ]:
                 await asyncio.wait(closing)
             await self.poll()
             for key in unknown:
-                if key not in saved and key not in self.used and key not in self._lingering:
-                    self._abandoned.pop(key, None)
-        left = [key for key in self._abandoned if key in saved and key not in self.used]
-        return [key for key in left if _satisfies(saved[key], wanted)]
+                if key not in saved and key not in self.used and key not in self._background_work:
+                    self._cancelled_waits.pop(key, None)
+        candidates = [key for key in self._cancelled_waits if key in saved and key not in self.used]
+        return [key for key in candidates if _satisfies(saved[key], move)]
 
     def _fetch_oldest_message(self, topics: tuple[str, ...]) -> None:
         """Fetches the oldest unread message of these topics, by opening a receive and cancelling it
         at once. `_take_over` can then choose the oldest of all messages that cancelled receives
         hold."""
-        self._last_wait = number = self._last_wait + 1
+        self._last_wait_number = number = self._last_wait_number + 1
         key = names.key_of((OLDER_MESSAGE, number))
-        self._abandoned[key] = None
+        self._cancelled_waits[key] = None
         self.send_in_background(
             StepMove(
                 "receive", key, began=self.known, seconds=SECONDS_MIN, events=topics, wait=number
@@ -1438,9 +1499,9 @@ class Function:
         )
         self.send_in_background(StepMove("close", key, wait=number))
 
-    async def _ended(self, call: _Call, due: float) -> StepView | None:
+    async def _await_wait_result(self, call: _Call, due: float) -> StepView | None:
         key = call.key
-        while (found := self._journal.saved.pop(key, None)) is None:
+        while (record := self._journal.saved.pop(key, None)) is None:
             await self.waits.until(due, key)
             if key in self._journal.saved or self.store.time() + EARLY_SECONDS < due:
                 continue
@@ -1454,11 +1515,11 @@ class Function:
                     f"result for the wait {names.format_key(key)!r} but no longer has a "
                     "record of it"
                 )
-        call.result = found
+        call.result = record
         if self._has_concurrent_calls:
-            await self._live.turn(found.number)
-        self._received = max(self._received, found.number)
-        return found
+            await self._live_queue.turn(record.number)
+        self._last_received = max(self._last_received, record.number)
+        return record
 
     def _refuse_in_step(self, name: Name) -> None:
         if STEP.get() is not None:
@@ -1528,18 +1589,18 @@ class _Call(msgspec.Struct, eq=False):
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.close(kind)
         is_cancelled = kind is not None and issubclass(kind, asyncio.CancelledError)
-        if is_cancelled and self._function._cut_off(self):
+        if is_cancelled and self._function._on_call_cancelled(self):
             await asyncio.sleep(0)  # The timers of a task are visible while it is suspended.
 
 
-def _completed(text: bytes, began: int) -> StepView:
+def _completed_record(text: bytes, began: int) -> StepView:
     return StepView(None, "step", "completed", began=began, result=Raw(text))
 
 
-def _satisfies(found: StepView, wanted: StepMove) -> bool:
-    """Returns whether the record that ended one wait also satisfies the wait `wanted`."""
-    kind = "message" if wanted.kind == "receive" else "event"
-    return found.kind == kind and found.status == "completed" and found.event in wanted.events
+def _satisfies(record: StepView, move: StepMove) -> bool:
+    """Returns whether the record that ended one wait also satisfies the wait `move`."""
+    kind = "message" if move.kind == "receive" else "event"
+    return record.kind == kind and record.status == "completed" and record.event in move.events
 
 
 def end_of(timeout: Duration) -> float:

@@ -36,11 +36,11 @@ def without_credential(name: Any, value: Any) -> Any:
     return REDACTED if is_text and CREDENTIAL_HEADER.fullmatch(name) else value
 
 
-def _url(url: Any) -> str | None:
+def _redacted_url(url: Any) -> str | None:
     return None if url is None else USER_INFO.sub("", str(url), count=1)
 
 
-def _headers(items: Iterable[tuple[Any, Any]]) -> list[list[Any]]:
+def _redacted_headers(items: Iterable[tuple[Any, Any]]) -> list[list[Any]]:
     return [[str(name), without_credential(name, str(value))] for name, value in items]
 
 
@@ -61,12 +61,12 @@ def save(value: Any, saver: Saver) -> tuple[str, Any] | None:
         if kind in _SAVERS:
             saved = saver.save({"library": library, **_SAVERS[kind](value)})
             if kind.endswith(".Response"):
-                saved |= _body(value, saver)
+                saved |= _save_body(value, saver)
             return kind, saved
     return None
 
 
-def _body(response: Any, saver: Saver) -> dict[str, Any]:
+def _save_body(response: Any, saver: Saver) -> dict[str, Any]:
     """Saves the body separately, so that a body that is too large loses neither status nor
     headers."""
     content = vars(response).get("_content")
@@ -90,7 +90,7 @@ def _with_body(response: Any, saved: dict[str, Any], at: Place) -> Any:
     return response
 
 
-def _httpx(saved: dict[str, Any]) -> Any:
+def _httpx_module(saved: dict[str, Any]) -> Any:
     return import_module(HTTPX[HTTPX.index(saved["library"])])
 
 
@@ -98,7 +98,7 @@ def _save_httpx_response(response: Any) -> dict[str, Any]:
     extensions = response.extensions
     return {
         "status": response.status_code,
-        "headers": _headers(response.headers.multi_items()),
+        "headers": _redacted_headers(response.headers.multi_items()),
         "request": vars(response).get("_request"),
         "elapsed": vars(response).get("_elapsed"),
         "encoding": response.encoding if hasattr(response, "_content") else None,
@@ -112,11 +112,11 @@ def _save_httpx_response(response: Any) -> dict[str, Any]:
 
 
 def _httpx_headers(saved: dict[str, Any]) -> Any:
-    return _httpx(saved).Headers([*map(tuple, saved["headers"])], encoding="utf-8")
+    return _httpx_module(saved).Headers([*map(tuple, saved["headers"])], encoding="utf-8")
 
 
 def _httpx_response(saved: dict[str, Any], at: Place) -> Any:
-    response = _httpx(saved).Response(
+    response = _httpx_module(saved).Response(
         saved["status"], request=saved["request"], extensions=saved["extensions"]
     )
     response.headers = _httpx_headers(saved)  # Set afterwards, because the body is decoded already.
@@ -129,11 +129,11 @@ def _httpx_response(saved: dict[str, Any], at: Place) -> Any:
 
 def _save_request(request: Any) -> dict[str, Any]:
     headers = _request_headers((request.headers or {}).items())
-    return {"method": request.method, "url": _url(request.url), "headers": headers}
+    return {"method": request.method, "url": _redacted_url(request.url), "headers": headers}
 
 
 def _httpx_request(saved: dict[str, Any], at: Place) -> Any:
-    request = _httpx(saved).Request(saved["method"], saved["url"])
+    request = _httpx_module(saved).Request(saved["method"], saved["url"])
     request.headers = _httpx_headers(saved)
     mark_missing(request, at, dict.fromkeys(("content", "_content", "stream"), MAY_BE_SECRET))
     return request
@@ -142,8 +142,9 @@ def _httpx_request(saved: dict[str, Any], at: Place) -> Any:
 def _save_requests_response(response: Any) -> dict[str, Any]:
     names = ("status_code", "reason", "encoding", "elapsed", "request")
     return {
-        "fields": {name: getattr(response, name) for name in names} | {"url": _url(response.url)},
-        "headers": _headers(response.headers.items()),
+        "fields": {name: getattr(response, name) for name in names}
+        | {"url": _redacted_url(response.url)},
+        "headers": _redacted_headers(response.headers.items()),
         "has_history": bool(response.history),
     }
 
@@ -181,7 +182,7 @@ def _aiohttp_request(saved: dict[str, Any], at: Place) -> Any:
     return import_module("aiohttp").RequestInfo(url, saved["method"], _multidict(saved, at), url)
 
 
-def _message(saved: dict[str, Any], at: Place) -> Any:
+def _http_message(saved: dict[str, Any], at: Place) -> Any:
     message = import_module("http.client").HTTPMessage()
     for name, value in saved["headers"]:
         message[name] = value
@@ -189,18 +190,18 @@ def _message(saved: dict[str, Any], at: Place) -> Any:
 
 
 def _save_headers(headers: Any) -> dict[str, Any]:
-    return {"headers": _headers(headers.items())}
+    return {"headers": _redacted_headers(headers.items())}
 
 
 def _save_url(url: Any) -> dict[str, Any]:
-    return {"url": _url(url)}
+    return {"url": _redacted_url(url)}
 
 
-_KINDS: dict[str, tuple[Callable[[Any], dict[str, Any]], Callable[[Any, Place], Any]]] = {
+_CODECS: dict[str, tuple[Callable[[Any], dict[str, Any]], Callable[[Any, Place], Any]]] = {
     "httpx.Response": (_save_httpx_response, _httpx_response),
     "httpx.Request": (_save_request, _httpx_request),
     "httpx.Headers": (_save_headers, lambda saved, _: _httpx_headers(saved)),
-    "httpx.URL": (_save_url, lambda saved, _: _httpx(saved).URL(saved["url"])),
+    "httpx.URL": (_save_url, lambda saved, _: _httpx_module(saved).URL(saved["url"])),
     "requests.Response": (_save_requests_response, _requests_response),
     "requests.PreparedRequest": (_save_request, _requests_request),
     "requests.CaseInsensitiveDict": (_save_headers, _requests_headers),
@@ -209,7 +210,7 @@ _KINDS: dict[str, tuple[Callable[[Any], dict[str, Any]], Callable[[Any, Place], 
     "multidict.CIMultiDictProxy": (_save_headers, _multidict),
     "multidict.CIMultiDict": (_save_headers, _multidict),
     "yarl.URL": (_save_url, _yarl_url),
-    "http.HTTPMessage": (_save_headers, _message),
+    "http.HTTPMessage": (_save_headers, _http_message),
 }
-_SAVERS = {kind: each[0] for kind, each in _KINDS.items()}
-RESTORERS = {kind: each[1] for kind, each in _KINDS.items()}
+_SAVERS = {kind: each[0] for kind, each in _CODECS.items()}
+RESTORERS = {kind: each[1] for kind, each in _CODECS.items()}

@@ -44,7 +44,7 @@ CONTAINERS = (list, tuple, set, frozenset, dict, deque)
 # -- whose task it is ------------------------------------------------------------------------------
 
 
-class _Seen(NamedTuple):
+class _TaskSnapshot(NamedTuple):
     """A snapshot of a loop's tasks, by the id of the job context that started them. It is shared,
     so that a thousand waiting functions do not each scan all tasks."""
 
@@ -53,7 +53,7 @@ class _Seen(NamedTuple):
     tasks: dict[int, list[Task]]
 
 
-_seen: list[_Seen] = []  # the latest snapshot
+_snapshots: list[_TaskSnapshot] = []  # the latest snapshot
 
 
 def tasks_of(context: Context, since: float = math.inf) -> list[Task]:
@@ -63,30 +63,35 @@ def tasks_of(context: Context, since: float = math.inf) -> list[Task]:
     cleaner of a connection pool, may serve other jobs and never ends.
     """
     loop = asyncio.get_running_loop()
-    is_new = bool(_seen) and _seen[0].loop is loop and _seen[0].at >= since
-    begun = _seen[0].tasks.get(id(context), []) if is_new else []
-    if not begun or any(task.done() for task in begun):  # A finished task may have started others.
-        _seen[:] = [_Seen(loop, loop.time(), _by_context())]
-        loop.call_later(SEEN_SECONDS, _forget, _seen[0], context=Variables())
-        begun = _seen[0].tasks.get(id(context), [])
-    own = [task for task in begun if not _is_of_library(task)]
-    if len(own) == len(begun):
-        return own
-    held = {id(each) for task in own for each in _held_by(task)}
-    return [*own, *(task for task in begun if id(task) in held and task not in own)]
+    is_fresh = bool(_snapshots) and _snapshots[0].loop is loop and _snapshots[0].at >= since
+    job_tasks = _snapshots[0].tasks.get(id(context), []) if is_fresh else []
+    if not job_tasks or any(
+        task.done() for task in job_tasks
+    ):  # A finished task may have started others.
+        _snapshots[:] = [_TaskSnapshot(loop, loop.time(), _tasks_by_context())]
+        loop.call_later(SEEN_SECONDS, _drop_snapshot, _snapshots[0], context=Variables())
+        job_tasks = _snapshots[0].tasks.get(id(context), [])
+    user_tasks = [task for task in job_tasks if not _is_library_task(task)]
+    if len(user_tasks) == len(job_tasks):
+        return user_tasks
+    held_ids = {id(each) for task in user_tasks for each in _held_by(task)}
+    return [
+        *user_tasks,
+        *(task for task in job_tasks if id(task) in held_ids and task not in user_tasks),
+    ]
 
 
-def _forget(seen: _Seen) -> None:
-    if seen in _seen:
-        _seen.remove(seen)
+def _drop_snapshot(snapshot: _TaskSnapshot) -> None:
+    if snapshot in _snapshots:
+        _snapshots.remove(snapshot)
 
 
-def _by_context() -> dict[int, list[Task]]:
-    found: dict[int, list[Task]] = {}
+def _tasks_by_context() -> dict[int, list[Task]]:
+    tasks_by_context: dict[int, list[Task]] = {}
     for task in asyncio.all_tasks():
-        if (context := _existing_context(_variables(task).get(CURRENT))) is not None:
-            found.setdefault(id(context), []).append(task)
-    return found
+        if (context := _existing_context(_context_variables(task).get(CURRENT))) is not None:
+            tasks_by_context.setdefault(id(context), []).append(task)
+    return tasks_by_context
 
 
 def _existing_context(get_context: GetContext | None) -> Context | None:
@@ -97,7 +102,7 @@ def _existing_context(get_context: GetContext | None) -> Context | None:
     return None if get_context is None else get_context()
 
 
-def _variables(task: Task) -> Variables:
+def _context_variables(task: Task) -> Variables:
     if hasattr(task, "get_context"):  # from Python 3.12 on
         found: Variables = task.get_context()
         return found
@@ -105,7 +110,7 @@ def _variables(task: Task) -> Variables:
     return next(held, Variables())
 
 
-def _is_of_library(task: Task) -> bool:
+def _is_library_task(task: Task) -> bool:
     code = _code_of(task.get_coro())
     if code is None or code.co_filename.startswith(PACKAGE):
         return False
@@ -114,14 +119,14 @@ def _is_of_library(task: Task) -> bool:
 
 def _held_by(task: Task) -> Iterator[object]:
     """Yields the objects in the variables of the task's coroutines, including container items."""
-    for step in steps_of(task):
-        for held in _referents(step):
-            yield held
-            if isinstance(held, CONTAINERS):
-                yield from gc.get_referents(held)
-            elif isinstance(held, MethodType):  # the exit method of an entered context manager
-                yield from getattr(held.__self__, "_tasks", ())
-    if (future := _awaited(task)) is not None:
+    for coroutine in steps_of(task):
+        for value in _referents(coroutine):
+            yield value
+            if isinstance(value, CONTAINERS):
+                yield from gc.get_referents(value)
+            elif isinstance(value, MethodType):  # the exit method of an entered context manager
+                yield from getattr(value.__self__, "_tasks", ())
+    if (future := _awaited_future(task)) is not None:
         yield future
         yield from getattr(future, "_children", None) or ()
 
@@ -132,38 +137,40 @@ def _held_by(task: Task) -> Iterator[object]:
 def state_of(tasks: Collection[Task], waits: Iterable[Any]) -> int:
     """Classifies a durable function by what its asyncio tasks do. Returns WAITING if they only
     await `waits` or each other, TIMED if they do so under an asyncio timer, and otherwise BUSY."""
-    own = {*tasks, *waits}
+    known_futures = {*tasks, *waits}
     state = WAITING
     for task in tasks:
-        state = min(state, _state(task, own))
+        state = min(state, _task_state(task, known_futures))
         if state == BUSY:
             break
     return state
 
 
-def _state(task: Task, own: set[Any]) -> int:
-    future, steps = _awaited(task), [*steps_of(task)]
-    if future is None or task.cancelling() or None in steps:
+def _task_state(task: Task, known_futures: set[Any]) -> int:
+    future, coroutines = _awaited_future(task), [*steps_of(task)]
+    if future is None or task.cancelling() or None in coroutines:
         return BUSY  # It is running, about to run, or opaque.
-    ends = _ends(future, steps, own)
-    if not all(_is_known(each, own) for each in ends):
+    dependencies = _dependencies(future, coroutines, known_futures)
+    if not all(_depends_only_on(each, known_futures) for each in dependencies):
         return BUSY
-    timed = any(has_timer(held) for step in steps for held in variables_of(step))
-    return TIMED if timed else WAITING
+    is_timed = any(
+        has_timer(value) for coroutine in coroutines for value in variables_of(coroutine)
+    )
+    return TIMED if is_timed else WAITING
 
 
-def _awaited(task: Task) -> Any:
+def _awaited_future(task: Task) -> Any:
     return getattr(task, "_fut_waiter", None)
 
 
-def _is_known(future: Any, own: set[Any]) -> bool:
-    """Returns whether only the futures in `own` can complete this future."""
-    if future in own or future.done():
+def _depends_only_on(future: Any, known_futures: set[Any]) -> bool:
+    """Returns whether only the futures in `known_futures` can complete this future."""
+    if future in known_futures or future.done():
         return True
     children = getattr(future, "_children", None)  # of `asyncio.gather`
     if children is None:
         children = [*_shielded(future)]
-    return bool(children) and all(_is_known(child, own) for child in children)
+    return bool(children) and all(_depends_only_on(child, known_futures) for child in children)
 
 
 def _shielded(future: Any) -> Iterator[Any]:
@@ -173,30 +180,32 @@ def _shielded(future: Any) -> Iterator[Any]:
             yield _closure(callback)["inner"]
 
 
-def _ends(future: Any, steps: list[Any], own: set[Any]) -> Iterable[Any]:
+def _dependencies(future: Any, coroutines: list[Any], known_futures: set[Any]) -> Iterable[Any]:
     """Returns the futures on which this future depends, seeing through asyncio's helpers."""
-    last = steps[-1]
-    code = _code_of(last)
+    innermost = coroutines[-1]
+    code = _code_of(innermost)
     if code is WAIT:
-        return [*last.cr_frame.f_locals["fs"]]
+        return [*innermost.cr_frame.f_locals["fs"]]
     if code is asyncio.wait_for.__code__:  # before Python 3.12
-        return [last.cr_frame.f_locals["fut"]]
+        return [innermost.cr_frame.f_locals["fut"]]
     if code in GROUP_EXITS:
-        return [*last.cr_frame.f_locals["self"]._tasks]
-    before = steps[-2] if len(steps) > 1 else None
-    if before is not None and _code_of(before).co_name == "_wait_for_one":  # type: ignore
-        return _completed_next(last, before, own) or [future]
+        return [*innermost.cr_frame.f_locals["self"]._tasks]
+    caller = coroutines[-2] if len(coroutines) > 1 else None
+    if caller is not None and _code_of(caller).co_name == "_wait_for_one":  # type: ignore
+        return _as_completed_pending(innermost, caller, known_futures) or [future]
     return [future]
 
 
-def _completed_next(get: Any, wait: Any, own: set[Any]) -> list[Any]:
+def _as_completed_pending(
+    get_coroutine: Any, wait_coroutine: Any, known_futures: set[Any]
+) -> list[Any]:
     """Returns the pending futures of an `asyncio.as_completed`, or [] if it has a timeout."""
-    iterator = wait.cr_frame.f_locals.get("self")
+    iterator = wait_coroutine.cr_frame.f_locals.get("self")
     if iterator is not None:  # from Python 3.13 on
         return [] if iterator._timeout_handle is not None else [*iterator._todo]
-    queue = get.cr_frame.f_locals.get("self")
-    for each in own:
-        for callback, _ in getattr(each, "_callbacks", None) or ():
+    queue = get_coroutine.cr_frame.f_locals.get("self")
+    for future in known_futures:
+        for callback, _ in getattr(future, "_callbacks", None) or ():
             if getattr(callback, "__name__", "") == "_on_completion":
                 cells = _closure(callback)
                 if cells.get("done") is queue:
@@ -224,17 +233,17 @@ def steps_of(task: Task) -> Iterator[Any]:
             yield awaited
             awaited = awaited.ag_await
         else:
-            within = [each for each in gc.get_referents(awaited) if _code_of(each) is not None]
-            if not within:
+            inner = [each for each in gc.get_referents(awaited) if _code_of(each) is not None]
+            if not inner:
                 if type(awaited).__name__ not in PLAIN_AWAITS:
                     yield None
                 return
-            awaited = within[0]  # a call of an asynchronous generator, or a wrapped coroutine
+            awaited = inner[0]  # a call of an asynchronous generator, or a wrapped coroutine
 
 
-def _code_of(step: Any) -> CodeType | None:
+def _code_of(coroutine: Any) -> CodeType | None:
     for name in ("cr_code", "gi_code", "ag_code"):
-        if (code := getattr(step, name, None)) is not None:
+        if (code := getattr(coroutine, name, None)) is not None:
             return code  # type: ignore[no-any-return]
     return None
 
@@ -246,15 +255,15 @@ def variables_of(step: Any) -> list[Any]:
     return _referents(step)
 
 
-def _referents(step: Any) -> list[Any]:
+def _referents(coroutine: Any) -> list[Any]:
     """Returns a coroutine's variables, and the bound exit method of each open `with` statement."""
-    held = gc.get_referents(step)
-    apart = (  # From Python 3.14 on, the function and its owner are stored separately.
+    referents = gc.get_referents(coroutine)
+    rebound_exits = (  # From Python 3.14 on, the function and its owner are stored separately.
         MethodType(exit_, owner)
-        for exit_, owner in pairwise(held)
+        for exit_, owner in pairwise(referents)
         if isinstance(exit_, FunctionType) and exit_.__name__ in EXITS
     )
-    return [*held, *apart]
+    return [*referents, *rebound_exits]
 
 
 def has_timer(held: Any, depth: int = 3) -> bool:
@@ -268,9 +277,9 @@ def has_timer(held: Any, depth: int = 3) -> bool:
     if owner is held or not depth:
         return False
     if isinstance(owner, ExitStack | AsyncExitStack):
-        within = [exit_ for _, exit_ in owner._exit_callbacks]  # type: ignore[union-attr]
+        inner = [exit_ for _, exit_ in owner._exit_callbacks]  # type: ignore[union-attr]
     elif _code_of(getattr(owner, "gen", None)) is not None:  # made by `contextmanager`
-        within = _referents(owner.gen)
+        inner = _referents(owner.gen)
     else:
-        within = [*gc.get_referents(owner), *getattr(owner, "__dict__", {}).values()]
-    return any(has_timer(each, depth - 1) for each in within)
+        inner = [*gc.get_referents(owner), *getattr(owner, "__dict__", {}).values()]
+    return any(has_timer(each, depth - 1) for each in inner)

@@ -22,13 +22,13 @@ class ThreadStopped(BaseException):
 class ThreadCall:
     """Calls `function` once. `interrupt`, from another thread, raises `kind` inside the call."""
 
-    __slots__ = ("_function", "_kind", "_lock", "_stopped", "_thread_id")
+    __slots__ = ("_exception_class", "_function", "_lock", "_stopped", "_thread_id")
 
     def __init__(
         self, function: Callable[[], Any], kind: type[BaseException] = ThreadStopped
     ) -> None:
         self._function = function
-        self._kind = kind
+        self._exception_class = kind
         self._lock = threading.Lock()
         self._thread_id = 0  # set while the function runs
         self._stopped = False
@@ -36,7 +36,7 @@ class ThreadCall:
     def __call__(self) -> Any:
         with self._lock:
             if self._stopped:
-                raise self._kind
+                raise self._exception_class
             self._thread_id = threading.get_ident()
         try:
             return self._function()
@@ -44,39 +44,42 @@ class ThreadCall:
             raise RuntimeError("the task raised StopIteration") from error
         finally:
             end_child(sys.exception())
-            self._leave()
+            self._consume_late_interrupt()
 
-    def _leave(self) -> None:
+    def _consume_late_interrupt(self) -> None:
         """Consumes a late interrupt, so that it cannot hit the next job of this thread.
 
         The interrupt is not withdrawn instead. Python 3.11 keeps checking for a withdrawn
         exception, which makes a later profiler or debugger hang.
         """
-        is_over = False
-        while not is_over:
+        is_done = False
+        while not is_done:
             is_sent = False
             try:
                 with self._lock:
                     self._thread_id = 0
                 is_sent = self._stopped
                 while is_sent:
-                    is_sent = _raise_in(threading.get_ident(), self._kind)
-                is_over = True
-            except self._kind:  # At most one is pending, because each replaces the previous one.
-                is_over = is_sent
+                    is_sent = _raise_in(threading.get_ident(), self._exception_class)
+                is_done = True
+            except (
+                self._exception_class
+            ):  # At most one is pending, because each replaces the previous one.
+                is_done = is_sent
 
     def interrupt(self) -> None:
         """Interrupts the call, or prevents it from starting."""
         with self._lock:
             self._stopped = True
             if self._thread_id:
-                _raise_in(self._thread_id, self._kind)
+                _raise_in(self._thread_id, self._exception_class)
 
 
-def _raise_in(thread_id: int, kind: type[BaseException]) -> bool:
-    """Raises `kind` in the thread. Returns False if the interpreter does not support that."""
-    raise_in = getattr(ctypes.pythonapi, "PyThreadState_SetAsyncExc", None)
-    if raise_in is None:
+def _raise_in(thread_id: int, exception_class: type[BaseException]) -> bool:
+    """Raises `exception_class` in the thread. Returns False if the interpreter does not support
+    that."""
+    set_async_exc = getattr(ctypes.pythonapi, "PyThreadState_SetAsyncExc", None)
+    if set_async_exc is None:
         return False
-    raise_in(ctypes.c_ulong(thread_id), ctypes.py_object(kind))
+    set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(exception_class))
     return True

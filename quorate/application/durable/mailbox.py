@@ -53,29 +53,29 @@ async def receive(
         _require_name(each, "A topic")
     decode, seconds = decoder_of(kind), end_of(timeout)
     parts, key = name if isinstance(name, tuple) else (name,), names.key_of(name)
-    waits_as = function.next_receives.get(key, name)
-    while found := await function.wait(
-        waits_as, StepMove("receive", seconds=seconds, events=topics)
+    wait_name = function.next_receives.get(key, name)
+    while record := await function.wait(
+        wait_name, StepMove("receive", seconds=seconds, events=topics)
     ):
-        message_id, text = found.message_id or "0", bytes(found.result)
+        message_id, text = record.message_id or "0", bytes(record.result)
         try:
-            return Message(message_id, found.event or "", decode(text))
+            return Message(message_id, record.event or "", decode(text))
         except PayloadInvalid as error:
             reason = str(error)[:REASON_CHARACTERS_MAX]
         rejection = (*parts, "reject", message_id)
         is_answered = function.has_saved(("reply", message_id))
-        if is_answered or function.has_continued_without(rejection, waits_as, found):
+        if is_answered or function.has_continued_without(rejection, wait_name, record):
             # An earlier release accepted the message, so skipping it would change the replay.
-            read_as(decode, text, names.key_of(waits_as))
-        waits_as = function.next_receives[key] = (*parts, "after", message_id)
+            read_as(decode, text, names.key_of(wait_name))
+        wait_name = function.next_receives[key] = (*parts, "after", message_id)
         try:
             await _answer(function, rejection, "reject", message_id, reason)
         except asyncio.CancelledError:  # The sender gets the rejection all the same.
-            step, value = names.key_of(rejection), _text(reason, rejection)
+            step, value = names.key_of(rejection), _encode_value(reason, rejection)
             move = StepMove("reject", step, value, wait=int(message_id), is_shown=True)
             function.send_in_background(move)
             raise
-        seconds = max(seconds - found.seconds, SECONDS_MIN)
+        seconds = max(seconds - record.seconds, SECONDS_MIN)
     return None
 
 
@@ -96,19 +96,23 @@ async def publish(function: Function, name: str, value: Any) -> None:
     """Publishes a state value as a step; see `Context.publish`."""
     _require_name(name, "The name of a state")
     step = function.numbered(("publish", name))
-    await _step(function, step, StepMove("publish", value=_text(value, step), events=(name,)))
+    await _send_in_step(
+        function, step, StepMove("publish", value=_encode_value(value, step), events=(name,))
+    )
 
 
 async def close(function: Function) -> None:
     """Closes the mailbox to further messages, as a step; see `Context.close_mailbox`."""
-    await _step(function, function.numbered("close mailbox"), StepMove("close_mailbox"))
+    await _send_in_step(function, function.numbered("close mailbox"), StepMove("close_mailbox"))
 
 
 async def _answer(function: Function, step: Name, kind: Kind, message_id: str, value: Any) -> None:
-    await _step(function, step, StepMove(kind, value=_text(value, step), wait=int(message_id)))
+    await _send_in_step(
+        function, step, StepMove(kind, value=_encode_value(value, step), wait=int(message_id))
+    )
 
 
-async def _step(function: Function, name: Name, move: StepMove) -> None:
+async def _send_in_step(function: Function, name: Name, move: StepMove) -> None:
     """Sends a move inside a step, so that a replay does not send it again. The move's value is
     passed as the step's argument, so that the test kit's `survives_interruptions` compares it."""
     move = msgspec.structs.replace(move, name=names.key_of(name), is_shown=True)
@@ -119,7 +123,7 @@ async def _step(function: Function, name: Name, move: StepMove) -> None:
     await function.run(name, partial(send_value, None if move.value is UNSET else move.value), None)
 
 
-def _text(value: Any, step: Name) -> Raw:
+def _encode_value(value: Any, step: Name) -> Raw:
     key = names.key_of(step)
     text = text_of(value, key)
     if len(text) > VALUE_BYTES_MAX:
@@ -132,13 +136,13 @@ def _text(value: Any, step: Name) -> Raw:
 
 
 def _id_of(message: Message[Any] | str) -> str:
-    found = getattr(message, "id", message)
-    if not isinstance(found, str) or not re.fullmatch("[0-9]{1,15}", found):
+    message_id = getattr(message, "id", message)
+    if not isinstance(message_id, str) or not re.fullmatch("[0-9]{1,15}", message_id):
         raise StepRefused(
             "A reply needs the message that ctx.receive has returned, or its id, and got "
             f"{repr(message[:40]) if isinstance(message, str) else type(message).__name__}."
         )
-    return found
+    return message_id
 
 
 def _require_name(name: object, what: str) -> None:

@@ -61,13 +61,13 @@ async def ask(
             )
         reason = str(error).replace("`$.text`", "the question").replace("`$.note`", "`text`")
         raise StepRefused(f"the question {question!r:.100} cannot be asked: {reason}") from error
-    wanted = StepMove("wait", seconds=end_of(timeout), question=asked)
-    found = await function.wait(wait_name, wanted)
-    if found is None:
+    move = StepMove("wait", seconds=end_of(timeout), question=asked)
+    record = await function.wait(wait_name, move)
+    if record is None:
         return None
-    value = read_as(decode, bytes(found.result), names.key_of(wait_name))
-    assert found.ended_at is not None
-    return Answer(value, found.by or "", found.ended_at)
+    value = read_as(decode, bytes(record.result), names.key_of(wait_name))
+    assert record.ended_at is not None
+    return Answer(value, record.by or "", record.ended_at)
 
 
 @lru_cache(maxsize=1_000)
@@ -83,7 +83,7 @@ def _schema_of(returns: Any) -> Raw:
 
 
 def _plain_schema(returns: Any) -> dict[str, Any]:
-    if _has_any_time(msgspec.inspect.type_info(returns), set()):
+    if _has_datetime_without_tz(msgspec.inspect.type_info(returns), set()):
         raise TypeError(
             "a datetime in the answer type of ctx.ask must say whether it has a time zone, as "
             "in Annotated[datetime, Meta(tz=True)]"
@@ -91,18 +91,20 @@ def _plain_schema(returns: Any) -> dict[str, Any]:
     return msgspec.json.schema(returns)
 
 
-def _has_any_time(kind: Any, seen: set[Any]) -> bool:
+def _has_datetime_without_tz(type_info: Any, seen: set[Any]) -> bool:
     """Returns whether the type contains a datetime without `tz`, which the schema would show as any
     string."""
-    if isinstance(kind, msgspec.inspect.DateTimeType):
-        return kind.tz is None
-    if getattr(kind, "cls", None) in seen:
+    if isinstance(type_info, msgspec.inspect.DateTimeType):
+        return type_info.tz is None
+    if getattr(type_info, "cls", None) in seen:
         return False
-    seen |= {getattr(kind, "cls", None)} - {None}
-    parts = [field.type for field in getattr(kind, "fields", ())]
-    parts += [*getattr(kind, "types", ()), *getattr(kind, "item_types", ())]
-    parts += [getattr(kind, each, None) for each in ("type", "item_type", "key_type", "value_type")]
-    return any(_has_any_time(part, seen) for part in parts if part is not None)
+    seen |= {getattr(type_info, "cls", None)} - {None}
+    parts = [field.type for field in getattr(type_info, "fields", ())]
+    parts += [*getattr(type_info, "types", ()), *getattr(type_info, "item_types", ())]
+    parts += [
+        getattr(type_info, each, None) for each in ("type", "item_type", "key_type", "value_type")
+    ]
+    return any(_has_datetime_without_tz(part, seen) for part in parts if part is not None)
 
 
 def _pydantic_schema(returns: Any) -> dict[str, Any]:

@@ -39,24 +39,26 @@ class ReplayQueue:
         on_idle: Callable[[], None] = lambda: None,
     ) -> None:
         self._unprompted = {} if unprompted is None else unprompted
-        self._awaited: bytes | None = None  # the call in `_unprompted` that holds results back
+        self._awaited_key: bytes | None = None  # the call in `_unprompted` that holds results back
         self._changed: asyncio.Future[None] | None = None  # ends one wait for that call
         self._on_idle = on_idle
         self._saved = saved
-        self._began: list[tuple[int, bytes]] | None = None  # built on first use
-        self._asked: list[tuple[float, int, asyncio.Future[None]]] = []
+        self._start_positions: list[tuple[int, bytes]] | None = None  # built on first use
+        self._requests: list[tuple[float, int, asyncio.Future[None]]] = []
         # positions that `keeping` has reserved
         self._reserved: dict[float, asyncio.Future[None]] = {}
-        self._count = 0
-        self._giving: asyncio.Task[None] | None = None
-        self.is_giving = False  # Results are being delivered. Invariant: `_giving` is not None.
+        self._sequence = 0
+        self._delivery_task: asyncio.Task[None] | None = None
+        self.is_giving = (
+            False  # Results are being delivered. Invariant: `_delivery_task` is not None.
+        )
 
     def turn(self, place: float) -> asyncio.Future[None]:
         """Returns a future that is done when the result at this position may be delivered."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._count += 1
-        heappush(self._asked, (place, self._count, future))
-        self._advance()
+        self._sequence += 1
+        heappush(self._requests, (place, self._sequence, future))
+        self._start_delivery()
         self._wake()
         return future
 
@@ -64,8 +66,8 @@ class ReplayQueue:
         """Notes that the code has made the call `key`, and returns whether the replay expected it
         as a call that follows a timer. If the journal lacks the call (`is_new`), it takes the place
         of the call that the replay is waiting for, which a deploy may have removed."""
-        if key not in self._unprompted and is_new and self._awaited is not None:
-            key = self._awaited
+        if key not in self._unprompted and is_new and self._awaited_key is not None:
+            key = self._awaited_key
         self._wake()
         return self._unprompted.pop(key, None) is not None
 
@@ -77,48 +79,48 @@ class ReplayQueue:
     def keeping(self, place: float) -> Iterator[None]:
         """Reserves the journal position `place` during the block, so that no later result is
         delivered first. The caller must call `turn` right after the block."""
-        kept = self._reserved[place] = asyncio.get_running_loop().create_future()
+        released = self._reserved[place] = asyncio.get_running_loop().create_future()
         try:
             yield
         finally:
             del self._reserved[place]
-            kept.set_result(None)
+            released.set_result(None)
 
     async def over(self) -> None:
         """Waits until the delivery of results has ended, which means that no call has asked for a
         result for a few event loop iterations."""
-        if self._giving is None and not self._saved:
+        if self._delivery_task is None and not self._saved:
             return
         await loop_iterations(ITERATIONS)
-        while self._giving is not None:
-            await asyncio.wait((self._giving,))
+        while self._delivery_task is not None:
+            await asyncio.wait((self._delivery_task,))
 
-    def _advance(self) -> None:
-        if self._giving is None:
+    def _start_delivery(self) -> None:
+        if self._delivery_task is None:
             loop = asyncio.get_running_loop()
-            self._giving = loop.create_task(self._deliver_in_order(), context=Context())
+            self._delivery_task = loop.create_task(self._deliver_in_order(), context=Context())
             self.is_giving = True
 
     async def _deliver_in_order(self) -> None:
         try:
-            while self._asked:
+            while self._requests:
                 await loop_iterations(ITERATIONS)
                 for _ in range(ITERATIONS_MAX):
-                    if not self._expects(self._asked[0][0]):
+                    if not self._expects_earlier_call(self._requests[0][0]):
                         break
                     await asyncio.sleep(0)
                 if self._unprompted:
                     await self._await_unprompted()
-                while (first := min(self._reserved, default=math.inf)) < self._asked[0][0]:
+                while (first := min(self._reserved, default=math.inf)) < self._requests[0][0]:
                     await asyncio.wait((self._reserved[first],))
-                future = heappop(self._asked)[2]
+                future = heappop(self._requests)[2]
                 if not future.done():
                     future.set_result(None)
             await loop_iterations(ITERATIONS)
         finally:
-            self._giving, self.is_giving = None, False
-            if self._asked:  # A request came during the last iterations.
-                self._advance()
+            self._delivery_task, self.is_giving = None, False
+            if self._requests:  # A request came during the last iterations.
+                self._start_delivery()
             else:
                 self._on_idle()
 
@@ -128,24 +130,24 @@ class ReplayQueue:
         loop, due = asyncio.get_running_loop(), 0.0
         while self._unprompted:
             key = min(self._unprompted, key=lambda each: self._unprompted[each].place)
-            if self._unprompted[key].place > self._asked[0][0]:
+            if self._unprompted[key].place > self._requests[0][0]:
                 break
-            if key != self._awaited:
-                self._awaited, due = key, loop.time() + self._unprompted[key].wait_seconds
+            if key != self._awaited_key:
+                self._awaited_key, due = key, loop.time() + self._unprompted[key].wait_seconds
             self._changed = loop.create_future()
             if not (await asyncio.wait((self._changed,), timeout=due - loop.time()))[0]:
                 self._unprompted.pop(key, None)
             await loop_iterations(ITERATIONS)  # The call asks for its own result.
-        self._awaited = None
+        self._awaited_key = None
 
-    def _expects(self, place: float) -> bool:
+    def _expects_earlier_call(self, position: float) -> bool:
         """Returns whether the code has yet to make a saved call that began before this position."""
-        if self._began is None:
-            self._began = [(item.began, key) for key, item in self._saved.items()]
-            heapify(self._began)
-        while self._began and self._began[0][1] not in self._saved:
-            heappop(self._began)
-        return bool(self._began) and self._began[0][0] < place
+        if self._start_positions is None:
+            self._start_positions = [(item.began, key) for key, item in self._saved.items()]
+            heapify(self._start_positions)
+        while self._start_positions and self._start_positions[0][1] not in self._saved:
+            heappop(self._start_positions)
+        return bool(self._start_positions) and self._start_positions[0][0] < position
 
 
 async def loop_iterations(count: int) -> None:

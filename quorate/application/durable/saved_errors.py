@@ -58,73 +58,83 @@ class SavedError(msgspec.Struct, omit_defaults=True):
 
 def encode_error(error: BaseException, step: str) -> msgspec.Raw:
     """Encodes the error of this step for storage."""
-    left = ALL_ERRORS_MAX
+    errors_left = ALL_ERRORS_MAX
 
     def save(error: BaseException, saver: Saver, depth: int = 1) -> SavedError:
-        nonlocal left
-        left -= 1
-        raised = _saved(error, saver)
+        nonlocal errors_left
+        errors_left -= 1
+        saved_error = _to_saved_error(error, saver)
         if isinstance(error, BaseExceptionGroup) and depth:
-            members = error.exceptions[: max(min(ERRORS_MAX, left), 1)]
-            raised.errors = [save(each, saver, depth - 1) for each in members]
-        if error.__cause__ is not None and depth and left > 0:
-            raised.cause = save(error.__cause__, saver, depth - 1)
-        return raised
+            members = error.exceptions[: max(min(ERRORS_MAX, errors_left), 1)]
+            saved_error.errors = [save(each, saver, depth - 1) for each in members]
+        if error.__cause__ is not None and depth and errors_left > 0:
+            saved_error.cause = save(error.__cause__, saver, depth - 1)
+        return saved_error
 
-    raised = save(error, Saver(save), DEPTH_MAX)
-    raised.step = _encodable(step)
-    return msgspec.Raw(msgspec.json.encode(raised))
+    saved_error = save(error, Saver(save), DEPTH_MAX)
+    saved_error.step = _encodable(step)
+    return msgspec.Raw(msgspec.json.encode(saved_error))
 
 
 def _encodable(text: str) -> str:
     return text[:MESSAGE_CHARS_MAX].encode(errors="backslashreplace").decode()
 
 
-def _saved(error: BaseException, saver: Saver) -> SavedError:
+def _to_saved_error(error: BaseException, saver: Saver) -> SavedError:
     kind = type(error)
     message = error.message if isinstance(error, BaseExceptionGroup) else text_of(error)
-    raised = SavedError(type_name(error), _encodable(message), place_of(kind))
-    raised.bases = [place_of(each) for each in kind.__mro__[1:] if _is_specific(each)]
-    raised.notes = [_encodable(str(note)) for note in vars(error).get("__notes__", ())][:ERRORS_MAX]
-    saver.bytes_left -= len(msgspec.json.encode(raised))
-    if _is_of_pydantic(kind):
-        raised.arguments = [error.title]  # type: ignore[attr-defined]
+    saved_error = SavedError(type_name(error), _encodable(message), place_of(kind))
+    saved_error.bases = [place_of(each) for each in kind.__mro__[1:] if _is_specific(each)]
+    saved_error.notes = [_encodable(str(note)) for note in vars(error).get("__notes__", ())][
+        :ERRORS_MAX
+    ]
+    saver.bytes_left -= len(msgspec.json.encode(saved_error))
+    if _is_pydantic_error(kind):
+        saved_error.arguments = [error.title]  # type: ignore[attr-defined]
         faults = error.errors()  # type: ignore[attr-defined]
-        raised.faults = [_fault(each, saver) for each in faults[: ERRORS_MAX * 10]]
-        return raised
-    attributes, slots, raised.unsaved = _fields_of(error)
+        saved_error.faults = [
+            _save_validation_error(each, saver) for each in faults[: ERRORS_MAX * 10]
+        ]
+        return saved_error
+    attributes, slots, saved_error.unsaved = _fields_of(error)
     if not isinstance(error, BaseExceptionGroup):
-        _save_arguments(raised, error, saver)
+        _save_arguments(saved_error, error, saver)
     for name, value in (attributes | slots).items():
-        tagged = saver.tagged
+        tags_before = saver.tagged
         try:
             saved = saver.field(value)
-        except Unsavable as why:
-            raised.unsaved[name] = str(why)
+        except Unsavable as unsavable:
+            saved_error.unsaved[name] = str(unsavable)
             continue
         if name in slots:
-            raised.slots[name] = saved
+            saved_error.slots[name] = saved
         else:
-            (raised.attributes if saver.tagged == tagged else raised.typed_attributes)[name] = saved
-    return raised
+            (
+                saved_error.attributes
+                if saver.tagged == tags_before
+                else saved_error.typed_attributes
+            )[name] = saved
+    return saved_error
 
 
 def _is_specific(base: type) -> bool:
     return issubclass(base, Exception) and base is not Exception
 
 
-def _save_arguments(raised: SavedError, error: BaseException, saver: Saver) -> None:
-    tagged, saved = saver.tagged, list[Any]()
+def _save_arguments(saved_error: SavedError, error: BaseException, saver: Saver) -> None:
+    tags_before, saved = saver.tagged, list[Any]()
     for position, value in enumerate(error.args[:ERRORS_MAX]):
         try:
             saved.append(saver.field(value))
-        except Unsavable as why:
-            saved.append(raised.message if len(error.args) == 1 else f"<{type(value).__name__}>")
-            raised.unsaved[str(position)] = str(why)
-    if saver.tagged == tagged:
-        raised.arguments = saved
+        except Unsavable as unsavable:
+            saved.append(
+                saved_error.message if len(error.args) == 1 else f"<{type(value).__name__}>"
+            )
+            saved_error.unsaved[str(position)] = str(unsavable)
+    if saver.tagged == tags_before:
+        saved_error.arguments = saved
     else:
-        raised.typed_arguments = saved
+        saved_error.typed_arguments = saved
 
 
 def _fields_of(error: BaseException) -> tuple[dict[str, Any], dict[str, Any], dict[str, str]]:
@@ -144,8 +154,12 @@ def _fields_of(error: BaseException) -> tuple[dict[str, Any], dict[str, Any], di
     if libraries & {"psycopg", "psycopg2"}:
         with suppress(Exception):  # `diag` reads from a result that only the driver can hold.
             diag = error.diag  # type: ignore[attr-defined]
-            found = {name: getattr(diag, name) for name in dir(diag) if not name.startswith("_")}
-            texts = {name: each for name, each in found.items() if isinstance(each, str | None)}
+            diag_fields = {
+                name: getattr(diag, name) for name in dir(diag) if not name.startswith("_")
+            }
+            texts = {
+                name: each for name, each in diag_fields.items() if isinstance(each, str | None)
+            }
             slots["diag"] = SimpleNamespace(**texts)
     if "sqlalchemy" in libraries and attributes.get("hide_parameters"):
         attributes.pop("params", None)
@@ -160,17 +174,17 @@ def _is_data(base: type, name: str) -> bool:
     return base is not BaseExceptionGroup and (base, name) != (AttributeError, "obj")
 
 
-def _fault(fault: Mapping[str, Any], saver: Saver) -> dict[str, Any]:
+def _save_validation_error(fault: Mapping[str, Any], saver: Saver) -> dict[str, Any]:
     """Saves one validation error of pydantic. Earlier releases ignore the key `typed`."""
     saved = {"type": fault["type"], "msg": _encodable(fault["msg"]), "loc": [*fault["loc"]]}
     for name in fault.keys() & {"input", "ctx"}:
         with suppress(Unsavable):
-            tagged, value = saver.tagged, saver.field(fault[name])
-            (saved if saver.tagged == tagged else saved.setdefault("typed", {}))[name] = value
+            tags_before, value = saver.tagged, saver.field(fault[name])
+            (saved if saver.tagged == tags_before else saved.setdefault("typed", {}))[name] = value
     return saved
 
 
-def _is_of_pydantic(kind: type[BaseException]) -> bool:
+def _is_pydantic_error(kind: type[BaseException]) -> bool:
     """Returns whether this is pydantic's ValidationError, which has no ordinary constructor."""
     return kind.__module__.startswith("pydantic_core") and hasattr(kind, "from_exception_data")
 
@@ -180,39 +194,41 @@ def _is_of_pydantic(kind: type[BaseException]) -> bool:
 
 def restore_error(encoded: msgspec.Raw | bytes) -> BaseException:
     """Restores a saved exception, with its class if that is loaded. Its `__init__` does not run."""
-    raised = msgspec.json.decode(encoded, type=SavedError)
-    return _made(raised, Place(raised.step, raised.type))
+    saved_error = msgspec.json.decode(encoded, type=SavedError)
+    return _from_saved_error(saved_error, Place(saved_error.step, saved_error.type))
 
 
-def _made(raised: SavedError, at: Place) -> Exception:
-    error = _of_class(raised, _exception_class(raised.place), at)
-    if raised.notes:
-        error.__notes__ = [*raised.notes]
-    if raised.cause is not None:
-        error.__cause__ = _made(raised.cause, at.inside("__cause__"))
+def _from_saved_error(saved_error: SavedError, at: Place) -> Exception:
+    error = _rebuild_as(saved_error, _exception_class(saved_error.place), at)
+    if saved_error.notes:
+        error.__notes__ = [*saved_error.notes]
+    if saved_error.cause is not None:
+        error.__cause__ = _from_saved_error(saved_error.cause, at.inside("__cause__"))
     return error
 
 
-_restore = Restorer(lambda saved, at: _made(msgspec.convert(saved, SavedError), at)).restore
+_restore = Restorer(
+    lambda saved, at: _from_saved_error(msgspec.convert(saved, SavedError), at)
+).restore
 
 
-def _exception_class(place: str) -> type[Exception] | None:
-    found = class_at(place)
+def _exception_class(class_path: str) -> type[Exception] | None:
+    found = class_at(class_path)
     return found if found is not None and issubclass(found, Exception) else None
 
 
-class _Parts:
+class _RestoredFields:
     """The restored arguments and fields of one error."""
 
-    def __init__(self, raised: SavedError, at: Place) -> None:
-        self._raised, self._at = raised, at
-        self.unsaved = dict(raised.unsaved)
-        self.attributes = raised.attributes | self._restored(raised.typed_attributes)
-        self.slots = self._restored(raised.slots)
-        self.arguments = [*(raised.arguments or ())]
-        if (typed := raised.typed_arguments) is not None:
-            found = self._restored({str(position): each for position, each in enumerate(typed)})
-            self.arguments = [found.get(str(n), raised.message) for n in range(len(typed))]
+    def __init__(self, saved_error: SavedError, at: Place) -> None:
+        self._saved_error, self._at = saved_error, at
+        self.unsaved = dict(saved_error.unsaved)
+        self.attributes = saved_error.attributes | self._restored(saved_error.typed_attributes)
+        self.slots = self._restored(saved_error.slots)
+        self.arguments = [*(saved_error.arguments or ())]
+        if (typed := saved_error.typed_arguments) is not None:
+            restored = self._restored({str(position): each for position, each in enumerate(typed)})
+            self.arguments = [restored.get(str(n), saved_error.message) for n in range(len(typed))]
         for position, text in enumerate(self.arguments):
             if reason := self.unsaved.pop(str(position), ""):
                 where = at.inside(f"args[{position}]")
@@ -223,8 +239,8 @@ class _Parts:
         for name, value in saved.items():
             try:
                 values[name] = _restore(value, self._at.inside(name.lstrip("_")))
-            except Unsavable as why:
-                self.unsaved[name] = str(why)
+            except Unsavable as unsavable:
+                self.unsaved[name] = str(unsavable)
             except Exception as error:
                 self.unsaved[name] = f"restoring it raised {type(error).__name__}: {text_of(error)}"
         return values
@@ -232,7 +248,7 @@ class _Parts:
     def error(self, kind: type[Exception], arguments: Sequence[Any], text: str | None) -> Exception:
         """Returns an instance of `kind`. It uses a subclass if a field is missing or read-only, or
         if `text` has to replace the result of `str`."""
-        error, read_only = self._filled(kind, arguments)
+        error, read_only = self._instantiate(kind, arguments)
         members: dict[str, Any] = {
             name: Field(name, self._at.inside(name), self.unsaved.get(name, ""))
             for name in (*self.unsaved, *read_only)
@@ -241,17 +257,17 @@ class _Parts:
             members["__str__"] = lambda _: text
         if not members:
             return error
-        stored = msgspec.json.encode(msgspec.structs.replace(self._raised, step=self._at.step))
+        stored = msgspec.json.encode(msgspec.structs.replace(self._saved_error, step=self._at.step))
         members["__reduce__"] = lambda _: (
             restore_error,
             (stored,),
         )  # Pickle cannot find the subclass.
         try:
-            return self._filled(subclass(kind, members), arguments)[0]
+            return self._instantiate(subclass(kind, members), arguments)[0]
         except Exception:  # The class forbids subclasses. `except` must still find the error.
             return error
 
-    def _filled(self, kind: Any, arguments: Sequence[Any]) -> tuple[Exception, list[str]]:
+    def _instantiate(self, kind: Any, arguments: Sequence[Any]) -> tuple[Exception, list[str]]:
         error, read_only = kind.__new__(kind, *arguments), []
         BaseException.args.__set__(error, tuple(arguments))  # type: ignore[attr-defined]
         vars(error).update(self.attributes)
@@ -263,40 +279,45 @@ class _Parts:
         return error, read_only
 
 
-def _of_class(raised: SavedError, kind: type[Exception] | None, at: Place) -> Exception:
+def _rebuild_as(saved_error: SavedError, kind: type[Exception] | None, at: Place) -> Exception:
     """Rebuilds a saved exception as an instance of `kind`, or as a StepFailed if that is
     impossible. It changes the arguments before it gives up the class, because `except` matches by
     class."""
-    parts = _Parts(raised, at)
-    if raised.errors:
-        errors = [_made(each, Place(at.step, each.type)) for each in raised.errors]
+    parts = _RestoredFields(saved_error, at)
+    if saved_error.errors:
+        errors = [
+            _from_saved_error(candidate_arguments, Place(at.step, candidate_arguments.type))
+            for candidate_arguments in saved_error.errors
+        ]
         with suppress(Exception):
             if kind is not None and issubclass(kind, ExceptionGroup):
-                return _group(kind, raised.message, errors, parts)
-        return ExceptionGroup(raised.message, errors)
+                return _rebuild_group(kind, saved_error.message, errors, parts)
+        return ExceptionGroup(saved_error.message, errors)
     if kind is None:
-        return _stand_in(raised, parts)
-    if _is_of_pydantic(kind):
+        return _stand_in(saved_error, parts)
+    if _is_pydantic_error(kind):
         with suppress(Exception):
-            return _of_pydantic(raised, kind, at)
-    has_arguments = raised.arguments is not None or raised.typed_arguments is not None
-    arguments = parts.arguments if has_arguments else [raised.message]
+            return _rebuild_pydantic_error(saved_error, kind, at)
+    has_arguments = saved_error.arguments is not None or saved_error.typed_arguments is not None
+    arguments = parts.arguments if has_arguments else [saved_error.message]
     with suppress(Exception):
         error = parts.error(kind, arguments, None)
-        if _encodable(text_of(error)) == raised.message:
+        if _encodable(text_of(error)) == saved_error.message:
             return error
-    if not raised.step and not at.step:  # Earlier releases did not save all that `str` needs.
+    if not saved_error.step and not at.step:  # Earlier releases did not save all that `str` needs.
         with suppress(Exception):
-            error = parts.error(kind, [raised.message], None)
-            if text_of(error) == raised.message:
+            error = parts.error(kind, [saved_error.message], None)
+            if text_of(error) == saved_error.message:
                 return error
-    for each in (arguments, [raised.message]):
+    for candidate_arguments in (arguments, [saved_error.message]):
         with suppress(Exception):
-            return parts.error(kind, each, raised.message)
-    return _stand_in(raised, parts)
+            return parts.error(kind, candidate_arguments, saved_error.message)
+    return _stand_in(saved_error, parts)
 
 
-def _group(kind: Any, message: str, errors: list[Exception], parts: _Parts) -> Exception:
+def _rebuild_group(
+    kind: Any, message: str, errors: list[Exception], parts: _RestoredFields
+) -> Exception:
     with suppress(Exception):
         return parts.error(kind, (message, errors), None)
     group: Exception = BaseExceptionGroup.__new__(
@@ -306,29 +327,29 @@ def _group(kind: Any, message: str, errors: list[Exception], parts: _Parts) -> E
     return group
 
 
-def _stand_in(raised: SavedError, parts: _Parts) -> Exception:
+def _stand_in(saved_error: SavedError, parts: _RestoredFields) -> Exception:
     """Returns a StepFailed that also inherits from the base classes of the missing class."""
     kind: type[Exception] = StepFailed
-    for base in filter(None, map(_exception_class, raised.bases)):
+    for base in filter(None, map(_exception_class, saved_error.bases)):
         if not issubclass(kind, base):
             with suppress(Exception):
                 kind = subclass(kind, {}, base)
-    text = f"{raised.type}: {raised.message}"
-    parts.attributes["error_type"] = raised.type
+    text = f"{saved_error.type}: {saved_error.message}"
+    parts.attributes["error_type"] = saved_error.type
     with suppress(Exception):
         return parts.error(kind, [text], None if kind is StepFailed else text)
-    return StepFailed(text, raised.type)
+    return StepFailed(text, saved_error.type)
 
 
-def _of_pydantic(raised: SavedError, kind: Any, at: Place) -> Exception:
+def _rebuild_pydantic_error(saved_error: SavedError, kind: Any, at: Place) -> Exception:
     from pydantic_core import PydanticCustomError
 
     faults = []
-    for saved in raised.faults:
-        each = dict(saved)
+    for saved in saved_error.faults:
+        fields = dict(saved)
         with suppress(Exception):
-            each |= _restore(saved.get("typed", {}), at)
-        fault = PydanticCustomError(each["type"], each["msg"], each.get("ctx"))
-        faults.append({"type": fault, "loc": tuple(each["loc"]), "input": each.get("input")})
-    error: Exception = kind.from_exception_data(*raised.arguments or ("",), faults)
+            fields |= _restore(saved.get("typed", {}), at)
+        fault = PydanticCustomError(fields["type"], fields["msg"], fields.get("ctx"))
+        faults.append({"type": fault, "loc": tuple(fields["loc"]), "input": fields.get("input")})
+    error: Exception = kind.from_exception_data(*saved_error.arguments or ("",), faults)
     return error

@@ -50,11 +50,11 @@ class StepJournal:
         self.last_step = 0  # The number of the last step that an earlier attempt has saved.
         self._renamed: dict[bytes, bytes] = {}  # old names to new ones
         self.first_names: dict[bytes, bytes] = {}  # the reverse
-        self._times: list[datetime] = []  # the end times of records other than sleeps
+        self._end_times: list[datetime] = []  # the end times of records other than sleeps
         self._numbers: list[int] = []  # the numbers of those records
         self._read_at = 0.0
         self.read_seconds = 0.0  # By so much a sleep may be due earlier than `due_of` says.
-        self._reading: asyncio.Task[None] | None = None
+        self._read_task: asyncio.Task[None] | None = None
         self.seen = 0  # the number of the last finished record that was read
         self.own = 0  # how many records this attempt has saved since then
         self.ended_waits = 0  # how many waits are known to have been ended from outside
@@ -70,15 +70,15 @@ class StepJournal:
 
     async def ready(self) -> None:
         """Returns once the journal has been read."""
-        if self._reading is None:
-            self._reading = asyncio.create_task(self._read(), context=Variables())
-        if not self._reading.done():
+        if self._read_task is None:
+            self._read_task = asyncio.create_task(self._read(), context=Variables())
+        if not self._read_task.done():
             read = asyncio.get_running_loop().create_future()  # `asyncio.wait` costs far more.
-            self._reading.add_done_callback(
+            self._read_task.add_done_callback(
                 lambda _: None if read.done() else read.set_result(None)
             )
             await read
-        self._reading.result()
+        self._read_task.result()
 
     async def _read(self) -> None:
         after: int | None = 0
@@ -93,16 +93,16 @@ class StepJournal:
                 if _is_open(item):
                     self.opened[key] = item.number, self.due_of(item)
                     continue
-                self._note(item)
-                self._keep(key, item)
+                self._update_counters(item)
+                self._add_record(key, item)
                 if item.kind != "sleep" and item.ended_at is not None:
-                    self._times.append(item.ended_at)
+                    self._end_times.append(item.ended_at)
                     self._numbers.append(item.number)
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
         self.restarts, self.holds = answer.restarts, answer.holds
         self.room_pause_seconds = answer.room_pause_seconds
 
-    def _keep(self, key: bytes, item: StepView) -> None:
+    def _add_record(self, key: bytes, item: StepView) -> None:
         if item.kind == "clean_up":
             self.has_clean_up = True
         elif item.name == ERROR_OUTSIDE_STEPS:
@@ -122,8 +122,8 @@ class StepJournal:
         elif decision.kind != TOOK_OVER:
             self.decisions.setdefault(self._key_of(decision.of), deque()).append(decision)
         elif (event := self.saved.pop(self._key_of(decision.source), None)) is not None:
-            taken = replace(event, number=item.number, began=item.began)
-            self.saved[self._key_of(decision.of)] = taken
+            taken_over = replace(event, number=item.number, began=item.began)
+            self.saved[self._key_of(decision.of)] = taken_over
             self.origins[item.number] = self.origins.get(event.number, event.number)
 
     def note_saved(self, number: int) -> bool:
@@ -136,7 +136,7 @@ class StepJournal:
         """Reads the records that were added since the last read. Returns each record's key, and
         whether it ends a wait from outside the function, as an event or a child job's result
         does."""
-        if self._reading is None:
+        if self._read_task is None:
             return []
         await self.ready()
         ended: list[tuple[bytes, bool]] = []
@@ -150,7 +150,7 @@ class StepJournal:
                 for item in answer.items:
                     if _is_open(item):
                         continue
-                    self._note(item)
+                    self._update_counters(item)
                     key, is_external = self._key_of(item.name), _is_external(item)
                     ended.append((key, is_external))
                     if is_external and item.kind != "cancellation":
@@ -158,7 +158,7 @@ class StepJournal:
             self.own = 0
         return ended
 
-    def _note(self, item: StepView) -> None:
+    def _update_counters(self, item: StepView) -> None:
         self.seen = max(self.seen, item.number)
         self.ended_waits += _is_external(item)
         if item.kind == "cancellation":
@@ -174,23 +174,23 @@ class StepJournal:
         sleep's start was saved, the position is derived from the time of its end."""
         if bytes(slept.result) == SLEPT or slept.ended_at is None:
             return slept.number
-        before = bisect_right(self._times, slept.ended_at)
-        return self._numbers[before - 1] + 0.5 if before else 0.5
+        index = bisect_right(self._end_times, slept.ended_at)
+        return self._numbers[index - 1] + 0.5 if index else 0.5
 
     # -- names -----------------------------------------------------------------------------------
 
     def rename(self, old: Name, new: Name) -> None:
         """Makes records that were saved under the old name available under the new name."""
-        before, now = names.key_of(old), names.key_of(new)
-        self._renamed[before], self.first_names[now] = now, before
-        if before in self.saved and now not in self.saved:
-            self.saved[now] = self.saved.pop(before)
-        if before in self.opened and now not in self.opened:
-            self.opened[now] = self.opened.pop(before)
-        if before in self.unprompted:
-            self.unprompted[now] = self.unprompted.pop(before)
-        if before in self.decisions and now not in self.decisions:
-            self.decisions[now] = self.decisions.pop(before)
+        old_key, new_key = names.key_of(old), names.key_of(new)
+        self._renamed[old_key], self.first_names[new_key] = new_key, old_key
+        if old_key in self.saved and new_key not in self.saved:
+            self.saved[new_key] = self.saved.pop(old_key)
+        if old_key in self.opened and new_key not in self.opened:
+            self.opened[new_key] = self.opened.pop(old_key)
+        if old_key in self.unprompted:
+            self.unprompted[new_key] = self.unprompted.pop(old_key)
+        if old_key in self.decisions and new_key not in self.decisions:
+            self.decisions[new_key] = self.decisions.pop(old_key)
 
     def _key_of(self, name: object) -> bytes:
         key = names.read(name)
@@ -199,8 +199,8 @@ class StepJournal:
     def earlier_names(self, key: bytes) -> list[bytes]:
         """Returns the names that `ctx.renamed` has given for this step, the latest first."""
         names = [key]
-        while (before := self.first_names.get(names[-1], key)) not in names:
-            names.append(before)
+        while (earlier_key := self.first_names.get(names[-1], key)) not in names:
+            names.append(earlier_key)
         return names[1:]
 
     def first_name(self, key: bytes) -> bytes:

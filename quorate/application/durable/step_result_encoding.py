@@ -20,13 +20,13 @@ class StepRefused(NonRetryable):
 
 def decoder_of(returns: Any) -> payloads.Decoder:
     try:
-        return _known_decoder(returns)
+        return _cached_decoder(returns)
     except TypeError:  # an annotation that cannot be hashed
         return payloads.decoder_for(returns, "what a step returns")
 
 
 @lru_cache(maxsize=1_000)
-def _known_decoder(returns: Any) -> payloads.Decoder:
+def _cached_decoder(returns: Any) -> payloads.Decoder:
     """Caches decoders, because building one takes longer than many steps."""
     return payloads.decoder_for(returns, "what a step returns")
 

@@ -62,7 +62,7 @@ class StepRetries(msgspec.Struct):
         self._began_at = time.monotonic()
         self._cancellations = task.cancelling()
         seconds = self._options.timeout_seconds
-        return call() if seconds is None else _within(seconds, call)
+        return call() if seconds is None else _with_timeout(seconds, call)
 
     def failed(self, error: Exception, began: int) -> StepMove | None:
         """Returns the move that records a failed try. Returns None if the try was being cancelled,
@@ -73,11 +73,11 @@ class StepRetries(msgspec.Struct):
             return None
         is_counted = not is_postponed(error)
         self._count += is_counted
-        most = self._options.max_retries
-        if most is None:
-            most = self._context.max_retries
+        max_retries = self._options.max_retries
+        if max_retries is None:
+            max_retries = self._context.max_retries
         is_final = isinstance(error, (NonRetryable, *self._context.non_retryable))
-        if is_final or (is_counted and self._count > most):
+        if is_final or (is_counted and self._count > max_retries):
             saved = saved_errors.encode_error(error, names.format_key(self._key))
             return StepMove("failed", self._key, saved, began, self.seconds)
         message, kind = text_of(error), type_name(error)
@@ -99,6 +99,6 @@ def _cancellations() -> int:
     return 0 if task is None else task.cancelling()
 
 
-async def _within(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
+async def _with_timeout(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
     async with asyncio.timeout(seconds):
         return await call()

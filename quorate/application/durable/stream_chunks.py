@@ -53,8 +53,8 @@ def send(context: Context, piece: Any) -> Awaitable[None]:
             f"has {len(text):,} bytes: send it in parts, or return it as the result"
         )
     step = b""
-    if context.has_steps and (running := STEP.get()) is not None:
-        step = running.key
+    if context.has_steps and (current_step := STEP.get()) is not None:
+        step = current_step.key
     return context.pass_piece(step, text)
 
 
@@ -85,13 +85,13 @@ class ChunkBuffer:
         self._attempt = attempt
         self._notify = notify
         self._lock = threading.Lock()
-        self._new: deque[_Item] = deque()
+        self._unnumbered: deque[_Item] = deque()
         self._is_notified = False
-        self._put_bytes = self._taken_bytes = 0
+        self._queued_bytes = self._acknowledged_bytes = 0
         self._retained: list[_Item] = []
-        self._first = 1  # the number of the first kept chunk
+        self._first_number = 1  # the number of the first kept chunk
         self._steps: set[bytes] = set()  # steps that have sent a chunk in this attempt
-        self._news: list[asyncio.Future[None]] = []
+        self._waiters: list[asyncio.Future[None]] = []
         self._room = threading.Event()
 
     # -- the job ---------------------------------------------------------------------------------
@@ -99,20 +99,20 @@ class ChunkBuffer:
     def put(self, step: bytes, text: bytes | None) -> None:
         """Queues a chunk. None instead invalidates the chunks that this step has sent."""
         with self._lock:
-            if self._put_bytes - self._taken_bytes > AHEAD_BYTES_MAX:
+            if self._queued_bytes - self._acknowledged_bytes > AHEAD_BYTES_MAX:
                 raise PieceRefused(
                     "the job sends stream chunks faster than the cluster takes them: write "
                     "`await ctx.send(...)`, which waits until there is room"
                 )
-            self._put_bytes += ITEM_BYTES + len(text or b"")
-            self._new.append(_Item(step, text, self._put_bytes))
+            self._queued_bytes += ITEM_BYTES + len(text or b"")
+            self._unnumbered.append(_Item(step, text, self._queued_bytes))
             was_notified, self._is_notified = self._is_notified, True
         if not was_notified:
             self._notify(self)
 
     @property
     def has_room(self) -> bool:
-        return self._put_bytes - self._taken_bytes < AHEAD_BYTES
+        return self._queued_bytes - self._acknowledged_bytes < AHEAD_BYTES
 
     async def room(self) -> None:
         while not self.has_room:
@@ -127,12 +127,12 @@ class ChunkBuffer:
 
     async def taken(self) -> None:
         """Returns once the cluster has acknowledged every chunk."""
-        while self._taken_bytes < self._put_bytes:
+        while self._acknowledged_bytes < self._queued_bytes:
             await self._wait_for_change()
 
     async def _wait_for_change(self) -> None:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._news.append(future)
+        self._waiters.append(future)
         await future
 
     # -- the worker ------------------------------------------------------------------------------
@@ -140,7 +140,7 @@ class ChunkBuffer:
     def number(self, mask: Callable[[bytes], bytes]) -> None:
         """Numbers the new chunks and masks the secrets in them."""
         with self._lock:
-            new, self._new, self._is_notified = self._new, deque(), False
+            new, self._unnumbered, self._is_notified = self._unnumbered, deque(), False
         for item in new:
             is_first = item.step not in self._steps
             self._steps.add(item.step)
@@ -149,23 +149,23 @@ class ChunkBuffer:
                 self._retained.append(_Item(item.step, None, item.end))
             masked = item.text if item.text is None else mask(item.text)
             self._retained.append(item._replace(text=masked))
-        self._cut()
+        self._trim_retained()
 
-    def _cut(self) -> None:
+    def _trim_retained(self) -> None:
         """Drops old, acknowledged chunks. It drops many at once, because the list has to be
         moved."""
-        kept = self._retained
-        if not kept or kept[-1].end - kept[0].end <= KEPT_BYTES:
+        retained = self._retained
+        if not retained or retained[-1].end - retained[0].end <= KEPT_BYTES:
             return
-        keep_from = kept[-1].end - KEPT_BYTES * 15 // 16
-        count = next(at for at, item in enumerate(kept) if item.end >= keep_from)
-        del kept[:count]
-        self._first += count
-        self.next_to_send = max(self.next_to_send, self._first)
+        keep_from = retained[-1].end - KEPT_BYTES * 15 // 16
+        count = next(at for at, item in enumerate(retained) if item.end >= keep_from)
+        del retained[:count]
+        self._first_number += count
+        self.next_to_send = max(self.next_to_send, self._first_number)
 
     def unsent(self) -> Iterator[Group]:
         """Yields the unsent chunks in groups, and marks them as sent."""
-        while (at := self.next_to_send - self._first) < len(self._retained):
+        while (at := self.next_to_send - self._first_number) < len(self._retained):
             group, size = (
                 Group(
                     self.next_to_send, [], self._retained[at].step, self._retained[at].text is None
@@ -184,35 +184,37 @@ class ChunkBuffer:
 
     def resend(self, number: int = 1) -> None:
         """Rewinds, so that the chunks from `number` on are sent again."""
-        self.next_to_send = max(number, self._first)
+        self.next_to_send = max(number, self._first_number)
 
     @property
     def end(self) -> int:
         """The number that the next chunk will get."""
-        return self._first + len(self._retained)
+        return self._first_number + len(self._retained)
 
     @property
     def oldest(self) -> int:
         """The number of the oldest kept chunk."""
-        return self._first
+        return self._first_number
 
     def took(self, number: int) -> None:
         """Records that the cluster has acknowledged the chunks up to `number`."""
-        if 0 <= number - self._first < len(self._retained):
-            self._taken_bytes = max(self._taken_bytes, self._retained[number - self._first].end)
+        if 0 <= number - self._first_number < len(self._retained):
+            self._acknowledged_bytes = max(
+                self._acknowledged_bytes, self._retained[number - self._first_number].end
+            )
         self._wake_waiters()
 
     def drop(self) -> None:
         """Discards the queued chunks and releases the waiting senders."""
         with self._lock:
-            self._new.clear()
+            self._unnumbered.clear()
             self._is_notified = False
-            self._taken_bytes = self._put_bytes
+            self._acknowledged_bytes = self._queued_bytes
         self._wake_waiters()
 
     def _wake_waiters(self) -> None:
-        news, self._news = self._news, []
-        for future in news:
+        waiters, self._waiters = self._waiters, []
+        for future in waiters:
             if not future.done():
                 future.set_result(None)
         if self.has_room:
@@ -225,8 +227,8 @@ class ChunkBuffer:
 
 def void(context: Context, step: bytes) -> None:
     """Invalidates the chunks of a step that is about to run again."""
-    if (sending := context.sending) is not None:
-        sending.put(step, None)
+    if (buffer := context.sending) is not None:
+        buffer.put(step, None)
     elif context.attempt > 1:  # An earlier attempt may have sent something.
         context.pass_piece(step, None)
 
@@ -234,5 +236,5 @@ def void(context: Context, step: bytes) -> None:
 async def settled(context: Context) -> None:
     """Waits until all chunks are acknowledged. A step is saved only then, as a replay sends
     nothing."""
-    if (sending := context.sending) is not None:
-        await sending.taken()
+    if (buffer := context.sending) is not None:
+        await buffer.taken()

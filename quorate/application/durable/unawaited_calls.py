@@ -56,13 +56,13 @@ class UnawaitedCalls:
 
     def check(self) -> None:
         """Raises NeverAwaited if the function has returned without awaiting a call."""
-        if not (left := self._not_started()):
+        if not (unstarted := self._not_started()):
             return
-        begin_soon = {task.get_coro() for task in asyncio.all_tasks()}
-        if not (left := [call for call in left if call not in begin_soon]):
+        scheduled = {task.get_coro() for task in asyncio.all_tasks()}
+        if not (unstarted := [call for call in unstarted if call not in scheduled]):
             return
-        call_text = _format_call(left[0])
-        for call in left:
+        call_text = _format_call(unstarted[0])
+        for call in unstarted:
             call.close()  # Avoids Python's own warning.
         raise NeverAwaited(
             f"{call_text} did nothing, as it was never awaited: write `await` before it. Then "
@@ -78,12 +78,12 @@ def cause_of(context: Context | None, error: BaseException) -> BaseException:
     if isinstance(error, TypeError | AttributeError):
         try:
             context.unawaited.check()
-        except NeverAwaited as found:
-            return found.with_traceback(error.__traceback__)
+        except NeverAwaited as never_awaited:
+            return never_awaited.with_traceback(error.__traceback__)
     return error
 
 
 def _format_call(call: Any) -> str:
-    given = call.cr_frame.f_locals
-    name = given.get("name") or given.get("question")
+    arguments = call.cr_frame.f_locals
+    name = arguments.get("name") or arguments.get("question")
     return f"ctx.{call.__name__}({name!r}, ...)" if name else f"ctx.{call.__name__}()"

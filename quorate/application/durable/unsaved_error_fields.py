@@ -70,7 +70,7 @@ def subclass(kind: type, members: Mapping[str, Any], *more_bases: type) -> Any:
     restored object can raise FieldNotSaved for its missing fields."""
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
     missing = [each for each in members.values() if isinstance(each, Field) and each.reason]
-    if missing and (look_up := getattr(kind, "__getattr__", None)) is not None:
+    if missing and (base_getattr := getattr(kind, "__getattr__", None)) is not None:
 
         def __getattr__(self: Any, name: str) -> Any:
             """Calls the base class's `__getattr__`, but raises FieldNotSaved if the lookup needs a
@@ -78,7 +78,7 @@ def subclass(kind: type, members: Mapping[str, Any], *more_bases: type) -> Any:
             if isinstance(field := members.get(name), Field):
                 raise field.at.error(field.reason)
             try:
-                return look_up(self, name)
+                return base_getattr(self, name)
             except KeyError:
                 raise missing[0].at.error(missing[0].reason) from None
 
@@ -90,5 +90,7 @@ def mark_missing(instance: Any, at: Place, reasons: Mapping[str, str]) -> None:
     """Makes these attributes of an ordinary object raise `FieldNotSaved` when they are read."""
     for name in reasons:
         vars(instance).pop(name, None)
-    fields = {name: Field(name, at.inside(name.lstrip("_")), why) for name, why in reasons.items()}
+    fields = {
+        name: Field(name, at.inside(name.lstrip("_")), reason) for name, reason in reasons.items()
+    }
     instance.__class__ = subclass(type(instance), fields)

@@ -47,16 +47,18 @@ class Waits:
         self._function = function
         self._store = store
         self._by_key: dict[bytes, Waited] = {}
-        self._until: dict[Waited, float] = {}
-        self._late: list[Waited] = []  # waits that ended while the function was leaving
-        self._is_leaving = False
+        self._due_times: dict[Waited, float] = {}
+        self._ended_while_suspending: list[
+            Waited
+        ] = []  # waits that ended while the function was leaving
+        self._is_suspending = False
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         # when half of the job's timeout has passed, on the monotonic clock
-        self._half_at = math.inf
+        self._half_timeout_at = math.inf
         if context.stop_at:
             now = time.monotonic()
-            self._half_at = now + (context.stop_at - now) / 2
+            self._half_timeout_at = now + (context.stop_at - now) / 2
         self.has_left = False
         self.holds = False
 
@@ -64,26 +66,26 @@ class Waits:
         """Returns at the time `due`, or when `wake` is called with `key`."""
         loop = asyncio.get_running_loop()
         future: Waited = loop.create_future()
-        after = due - self._store.time()
-        if after <= 0 and not self._is_leaving:
+        delay = due - self._store.time()
+        if delay <= 0 and not self._is_suspending:
             return
         timer = None
-        if after < math.inf:
-            timer = loop.call_later(after, self._end, future, context=Variables())
-        self._until[future] = due
+        if delay < math.inf:
+            timer = loop.call_later(delay, self._end, future, context=Variables())
+        self._due_times[future] = due
         if key is not None:
             self._by_key[key] = future
         self._context.waits(+1)
-        self._plan()
+        self._schedule_idle_check()
         try:
             await future
         finally:
-            del self._until[future]
+            del self._due_times[future]
             self._by_key.pop(key or b"", None)
             self._context.waits(-1)
             if timer is not None:
                 timer.cancel()
-            if not self._until and self._timer is not None:
+            if not self._due_times and self._timer is not None:
                 self._timer.cancel()
 
     def wake(self, key: bytes) -> None:
@@ -94,22 +96,25 @@ class Waits:
     def wake_due(self) -> None:
         """Wakes the waits that are due, in case the clock has jumped."""
         now = self._store.time()
-        for future in [future for future, due in self._until.items() if due <= now]:
+        for future in [future for future, due in self._due_times.items() if due <= now]:
             self._end(future)
 
     def _end(self, future: Waited) -> None:
-        if self._is_leaving:
-            self._late.append(future)
+        if self._is_suspending:
+            self._ended_while_suspending.append(future)
         elif not future.done():
             future.set_result(None)
 
     def is_all_waiting(self, others: Iterable[Waited]) -> bool:
         """Returns whether the function is idle: all its asyncio tasks wait only for durable waits,
         for each other or for the futures in `others`."""
-        joined = self._context.joined()
-        if joined is None or self._function.timers.are_hidden:
+        thread_futures = self._context.joined()
+        if thread_futures is None or self._function.timers.are_hidden:
             return False
-        return state_of(tasks_of(self._context), [*self._until, *joined, *others]) == WAITING
+        return (
+            state_of(tasks_of(self._context), [*self._due_times, *thread_futures, *others])
+            == WAITING
+        )
 
     # -- leaving ---------------------------------------------------------------------------------
 
@@ -119,33 +124,33 @@ class Waits:
         stops."""
         return self.holds or self._context.shutdown_requested or self._context.is_full
 
-    def _plan(self, pause: float = 0.0) -> None:
+    def _schedule_idle_check(self, pause: float = 0.0) -> None:
         """Schedules the next idle check, at least `pause` seconds from now."""
         if self._timer is not None:
             self._timer.cancel()
         timeouts = self._store.suspend_timeouts
-        stay = timeouts.stay_seconds
+        stay_seconds = timeouts.stay_seconds
         if self._should_suspend_soon:
-            stay = min(stay, timeouts.held_seconds)
-        until_half = max(self._half_at - time.monotonic(), timeouts.held_seconds)
+            stay_seconds = min(stay_seconds, timeouts.held_seconds)
+        until_half = max(self._half_timeout_at - time.monotonic(), timeouts.held_seconds)
         # Jitter spreads the checks of functions that began to wait together.
-        seconds = max(min(stay, until_half), pause) * random.uniform(1.0, 1.1)
+        seconds = max(min(stay_seconds, until_half), pause) * random.uniform(1.0, 1.1)
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(seconds, self.consider, pause, context=Variables())
 
     def consider(self, paused: float = 0.0) -> None:
         """Starts the suspension if the function is idle, and otherwise schedules another check."""
-        if self._is_leaving or self.has_left or not self._until:
+        if self._is_suspending or self.has_left or not self._due_times:
             return
-        if self._ready(asyncio.get_running_loop().time() - SEEN_SECONDS) is None:
-            stay, held, _ = self._store.suspend_timeouts
-            longest = 0.0 if self._context.shutdown_requested else stay * PAUSES_MAX
-            self._plan(min(max(paused * 2, held), longest))
+        if self._possible_suspension(asyncio.get_running_loop().time() - SEEN_SECONDS) is None:
+            stay_seconds, held_seconds, _ = self._store.suspend_timeouts
+            max_pause = 0.0 if self._context.shutdown_requested else stay_seconds * PAUSES_MAX
+            self._schedule_idle_check(min(max(paused * 2, held_seconds), max_pause))
             return
-        self._is_leaving = True
-        self._task = asyncio.get_running_loop().create_task(self._leave(), context=Variables())
+        self._is_suspending = True
+        self._task = asyncio.get_running_loop().create_task(self._suspend(), context=Variables())
 
-    def _ready(self, since: float) -> Suspension | None:
+    def _possible_suspension(self, since: float) -> Suspension | None:
         """Checks whether the function can be suspended now, and returns the `Suspension`. Returns
         None if the function is busy or its wait is short.
 
@@ -153,14 +158,19 @@ class Waits:
         under its own timers is also released, and resumes at once on another worker.
         """
         context, is_stopping = self._context, self._context.shutdown_requested
-        away_seconds = max(min(self._until.values(), default=0.0) - self._store.time(), 0.0)
-        joined = context.joined()
-        if context.is_stopped or not self._until or joined is None or self._function.is_busy:
+        away_seconds = max(min(self._due_times.values(), default=0.0) - self._store.time(), 0.0)
+        thread_futures = context.joined()
+        if (
+            context.is_stopped
+            or not self._due_times
+            or thread_futures is None
+            or self._function.is_busy
+        ):
             return None
         if away_seconds < self._store.suspend_timeouts.away_seconds_min and not is_stopping:
             return None
         tasks = tasks_of(context, since)
-        state = state_of(tasks, [*self._until, *joined])
+        state = state_of(tasks, [*self._due_times, *thread_futures])
         if self._function.timers.are_hidden:
             state = min(state, TIMED)
         if state == TIMED and not is_stopping:
@@ -169,7 +179,7 @@ class Waits:
             return None
         return Suspension(0.0 if state == TIMED else min(away_seconds, SUSPEND_SECONDS_MAX), tasks)
 
-    async def _leave(self) -> None:
+    async def _suspend(self) -> None:
         """Suspends the function. No wait ends meanwhile, or the code after it would run twice."""
         considered_at, pause = (
             asyncio.get_running_loop().time(),
@@ -180,24 +190,30 @@ class Waits:
         await asyncio.sleep(pause)  # Functions that leave together share one task snapshot.
         for _ in range(IDLE_ITERATIONS):  # A task that has just ended may be about to wake others.
             await asyncio.sleep(0)
-        ready = self._ready(considered_at)
+        suspension = self._possible_suspension(considered_at)
         # The cluster would not know about waits that have ended meanwhile.
-        if ready is not None and not self._late and not self._function.has_unsaved_decisions:
-            move = StepMove("leave", known=self._function.ended_waits, seconds=ready.away_seconds)
+        if (
+            suspension is not None
+            and not self._ended_while_suspending
+            and not self._function.has_unsaved_decisions
+        ):
+            move = StepMove(
+                "leave", known=self._function.ended_waits, seconds=suspension.away_seconds
+            )
             try:
                 code = (await self._store.send_move(move)).code
             except QuorateError as error:
                 code = error.code
             if code in ("", *LOST):
                 self.has_left = True
-                self._context.leave(ready.tasks)
+                self._context.leave(suspension.tasks)
                 return
             if code != "news":
                 pause = self._store.suspend_timeouts.stay_seconds
-        self._is_leaving = False
-        late, self._late = self._late, []
-        for future in late:
+        self._is_suspending = False
+        ended_waits, self._ended_while_suspending = self._ended_while_suspending, []
+        for future in ended_waits:
             self._end(future)
         await self._function.poll()
-        if self._until:
-            self._plan(pause)
+        if self._due_times:
+            self._schedule_idle_check(pause)

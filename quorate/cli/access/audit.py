@@ -58,28 +58,28 @@ async def run_list(client: Client, args: Namespace) -> Shown:
     """Runs `quorate audit list`."""
     if args.limit < 1:
         raise UsageError("--limit must be at least 1")
-    found = await _newest(client, args.limit, args.tenant)
-    return rows([_plain(entry) for entry in found], COLUMNS)
+    entries = await _newest(client, args.limit, args.tenant)
+    return rows([_entry_row(entry) for entry in entries], COLUMNS)
 
 
 async def run_deleted(client: Client, args: Namespace) -> Shown:
     """Runs `quorate audit deleted`. The `definition` field is valid input for `schedules apply`."""
-    found = await first_of(client, "/v1/audit", {}, args.limit)
-    gone = [each for each in found if each.get("definition") is not None]
-    return rows(gone, ("at", "by", "action", "target", "definition"))
+    entries = await first_of(client, "/v1/audit", {}, args.limit)
+    deletions = [each for each in entries if each.get("definition") is not None]
+    return rows(deletions, ("at", "by", "action", "target", "definition"))
 
 
 def run_export(args: argparse.Namespace) -> int:
     """Runs `quorate audit export`."""
     import msgspec
 
-    known = _read(args.file) if args.file.exists() else []
-    last = known[-1] if known else None
-    found = with_client(args, lambda client: _since(client, last))
+    exported = _read_export(args.file) if args.file.exists() else []
+    last = exported[-1] if exported else None
+    new_entries = with_client(args, lambda client: _entries_since(client, last))
     with args.file.open("ab") as file:
-        file.writelines(msgspec.json.encode(entry) + b"\n" for entry in found)
-    text = f"{len(found)} new entries in {args.file}"
-    print_done(args, text, {"file": str(args.file), "new": len(found)})
+        file.writelines(msgspec.json.encode(entry) + b"\n" for entry in new_entries)
+    text = f"{len(new_entries)} new entries in {args.file}"
+    print_done(args, text, {"file": str(args.file), "new": len(new_entries)})
     return 0
 
 
@@ -87,48 +87,53 @@ def run_verify(args: argparse.Namespace) -> int:
     """Runs `quorate audit verify`."""
     from ...clients.resources.audit_verification import faults
 
-    known = _read(args.file) if args.file is not None else []
-    there = with_client(args, lambda client: _since(client, None))
-    begins, ends = (known[0].number or 0, known[-1].number or 0) if known else (0, 0)
+    exported = _read_export(args.file) if args.file is not None else []
+    cluster_entries = with_client(args, lambda client: _entries_since(client, None))
+    first_number, last_number = (
+        (exported[0].number or 0, exported[-1].number or 0) if exported else (0, 0)
+    )
     # Append the cluster's entries to the file's. An entry that is in both must be identical.
-    found = [*known, *(entry for entry in there if (entry.number or 0) >= ends)]
-    wrong = faults(found)
+    entries = [
+        *exported,
+        *(entry for entry in cluster_entries if (entry.number or 0) >= last_number),
+    ]
+    problems = faults(entries)
     if (
-        there and (oldest := there[0].number or begins) < begins
+        cluster_entries and (oldest := cluster_entries[0].number or first_number) < first_number
     ):  # An export starts at the oldest entry.
-        wrong.insert(0, f"entries {oldest} to {begins - 1} are missing")
-    data = {"entries": len({entry.number for entry in found}), "faults": wrong}
-    if wrong:
-        print_done(args, "\n".join(wrong), data)
+        problems.insert(0, f"entries {oldest} to {first_number - 1} are missing")
+    data = {"entries": len({entry.number for entry in entries}), "faults": problems}
+    if problems:
+        print_done(args, "\n".join(problems), data)
         return 1
-    first = f", from number {found[0].number} on" if found else ""
-    print_done(args, f"{data['entries']} entries are complete and unchanged{first}", data)
+    from_text = f", from number {entries[0].number} on" if entries else ""
+    print_done(args, f"{data['entries']} entries are complete and unchanged{from_text}", data)
     return 0
 
 
 async def _newest(client: Client, limit: int, tenant: str | None) -> list[AuditEntry]:
-    found: list[AuditEntry] = []
+    entries: list[AuditEntry] = []
     async for entry in client.access.audit(page_size=min(limit, 500), tenant=tenant):
-        found.append(entry)
-        if len(found) >= limit:
+        entries.append(entry)
+        if len(entries) >= limit:
             break
-    return found
+    return entries
 
 
-async def _since(client: Client, last: AuditEntry | None) -> list[AuditEntry]:
+async def _entries_since(client: Client, last: AuditEntry | None) -> list[AuditEntry]:
     """Returns the audit entries after `last`, or all entries if `last` is None, oldest first."""
-    found: list[AuditEntry] = []
+    entries: list[AuditEntry] = []
     async for entry in client.access.audit():
         if last is not None and last.number is not None and entry.number is not None:
             if entry.number <= last.number:
                 break
         elif entry == last:  # A tenant's entries have no numbers.
             break
-        found.append(entry)
-    return found[::-1]
+        entries.append(entry)
+    return entries[::-1]
 
 
-def _read(file: Path) -> list[AuditEntry]:
+def _read_export(file: Path) -> list[AuditEntry]:
     import msgspec
 
     from ...clients.resources.access import AuditEntry
@@ -141,7 +146,7 @@ def _read(file: Path) -> list[AuditEntry]:
         raise UsageError(f"{file} is not an exported audit trail: {error}") from None
 
 
-def _plain(entry: AuditEntry) -> dict[str, Any]:
+def _entry_row(entry: AuditEntry) -> dict[str, Any]:
     import msgspec
 
     return {

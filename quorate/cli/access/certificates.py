@@ -45,11 +45,11 @@ class Pair:
 def split_node(node: str) -> str:
     """Returns the host of a node id. Raises UsageError unless the id is host:port."""
     host, separator, port = node.rpartition(":")
-    inner = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+    bare_host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     is_port = port.isascii() and port.isdigit() and 1 <= int(port) <= 65_535
-    if not separator or not inner or not is_port or (":" in inner and inner == host):
+    if not separator or not bare_host or not is_port or (":" in bare_host and bare_host == host):
         raise UsageError(f"--node {node!r} is not an address: write host:port")
-    return inner
+    return bare_host
 
 
 def file_stem(node: str) -> str:
@@ -89,7 +89,9 @@ def issue(authority: Pair, nodes: Sequence[str], names: Sequence[str], validity:
         builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(x509.SubjectAlternativeName(_names(nodes, names)), critical=False)
+        .add_extension(
+            x509.SubjectAlternativeName(_build_alternative_names(nodes, names)), critical=False
+        )
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key()),
             critical=False,
@@ -133,23 +135,27 @@ def is_authority(certificate: x509.Certificate) -> bool:
 
 
 def nodes_of(certificate: x509.Certificate) -> list[str]:
-    uris = _alternatives(certificate, x509.UniformResourceIdentifier)
+    uris = _read_alternative_names(certificate, x509.UniformResourceIdentifier)
     return [unquote(uri.removeprefix(NODE_URI)) for uri in uris if uri.startswith(NODE_URI)]
 
 
 def names_of(certificate: x509.Certificate) -> list[str]:
-    return _alternatives(certificate, x509.DNSName) + _alternatives(certificate, x509.IPAddress)
+    return _read_alternative_names(certificate, x509.DNSName) + _read_alternative_names(
+        certificate, x509.IPAddress
+    )
 
 
-def _alternatives(certificate: x509.Certificate, kind: type[x509.GeneralName]) -> list[str]:
+def _read_alternative_names(
+    certificate: x509.Certificate, kind: type[x509.GeneralName]
+) -> list[str]:
     try:
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except x509.ExtensionNotFound:
         return []
-    return [str(name.value) for name in found.value if isinstance(name, kind)]
+    return [str(name.value) for name in extension.value if isinstance(name, kind)]
 
 
-def _names(nodes: Sequence[str], names: Sequence[str]) -> list[x509.GeneralName]:
+def _build_alternative_names(nodes: Sequence[str], names: Sequence[str]) -> list[x509.GeneralName]:
     found: list[x509.GeneralName] = [
         x509.UniformResourceIdentifier(NODE_URI + quote(node, safe=":")) for node in nodes
     ]

@@ -97,24 +97,24 @@ def add(verbs: Commands) -> None:
     ask(verbs, "tenants", run_tenants, "list the tenants with their quotas and usage")
     quotas = ask(verbs, "quotas", run_quotas, "show a tenant's quotas, or change the given ones")
     quotas.add_argument("tenant")
-    for name, kind, message in (
+    for name, parse, help_text in (
         (
             "jobs",
-            _number,
+            _positive_int,
             "the maximum number of pending jobs; for every quota, none means no limit",
         ),
-        ("running", _number, "the maximum number of running jobs; further jobs wait"),
-        ("schedules", _number, "the maximum number of schedules"),
+        ("running", _positive_int, "the maximum number of running jobs; further jobs wait"),
+        ("schedules", _positive_int, "the maximum number of schedules"),
         (
             "submissions",
-            _number,
+            _positive_int,
             "submission requests per key and minute; a batch counts as one (default: 1000)",
         ),
         ("bytes", size, "submitted bytes per minute, such as 50MB"),
-        ("weight", _number, "the tenant's relative share of shared workers (default: 1)"),
+        ("weight", _positive_int, "the tenant's relative share of shared workers (default: 1)"),
     ):
         quotas.add_argument(
-            f"--{name}", type=_or_none(kind), default=argparse.SUPPRESS, help=message
+            f"--{name}", type=_or_none(parse), default=argparse.SUPPRESS, help=help_text
         )
     encrypt = leaf(
         verbs, "encrypt", run_encrypt, "encrypt the payloads, outputs and logs of a tenant's jobs"
@@ -138,11 +138,11 @@ def add(verbs: Commands) -> None:
         parser.add_argument("id", help="the API key's id, as `quorate access list` shows it")
 
 
-def _or_none(kind: Callable[[str], int]) -> Callable[[str], int | None]:
-    return lambda text: None if text == "none" else kind(text)
+def _or_none(parse: Callable[[str], int]) -> Callable[[str], int | None]:
+    return lambda text: None if text == "none" else parse(text)
 
 
-def _number(text: str) -> int:
+def _positive_int(text: str) -> int:
     if not text.isdecimal() or int(text) == 0:
         raise argparse.ArgumentTypeError(
             f"{text!r} is not a valid limit: give a number of at least 1, or none"
@@ -152,18 +152,18 @@ def _number(text: str) -> int:
 
 def run_init(args: Namespace) -> int:
     """Runs `quorate access init`."""
-    made = with_client(args, lambda client: client.access.init(name=args.name, grace=args.grace))
-    print_key(args, made)
-    if made.grace_until is not None:
+    new_key = with_client(args, lambda client: client.access.init(name=args.name, grace=args.grace))
+    print_key(args, new_key)
+    if new_key.grace_until is not None:
         _note(
-            f"until {made.grace_until:%Y-%m-%d %H:%M} UTC requests without a key may "
+            f"until {new_key.grace_until:%Y-%m-%d %H:%M} UTC requests without a key may "
             "still submit and run jobs: give workers and clients keys by then, or end "
             "this grace period earlier with `quorate access close`"
         )
-    if made.workers:
-        more = " ..." * (len(made.workers) > WORKERS_SHOWN)
+    if new_key.workers:
+        ellipsis = " ..." * (len(new_key.workers) > WORKERS_SHOWN)
         _note(
-            f"connected without a key: {', '.join(made.workers[:WORKERS_SHOWN])}{more}; "
+            f"connected without a key: {', '.join(new_key.workers[:WORKERS_SHOWN])}{ellipsis}; "
             "`quorate workers list` shows which workers still have none"
         )
     _note(
@@ -193,58 +193,62 @@ def run_create(args: Namespace) -> int:
     queues = [] if args.queues is None else [part.strip() for part in args.queues.split(",")]
     if not all(queues):
         raise UsageError(f"--queues has an empty name: {args.queues!r}")
-    sees = None if args.payloads is None else args.payloads == "yes"
-    made = with_client(
+    sees_payloads = None if args.payloads is None else args.payloads == "yes"
+    new_key = with_client(
         args,
         lambda client: client.access.create(
             args.name,
             args.role,
             tenant=args.tenant,
             queues=queues,
-            payloads=sees,
+            payloads=sees_payloads,
             expires=args.expires,
         ),
     )
-    return print_key(args, made)
+    return print_key(args, new_key)
 
 
 async def run_tenants(client: Client, args: Namespace) -> Shown:
     """Runs `quorate access tenants`."""
-    found = plain(await client.access.tenants())
-    shown = [
+    tenants = plain(await client.access.tenants())
+    table_rows = [
         {
             **tenant,
             **{f"{name}_max": tenant["quotas"][name] for name in ("jobs", "running", "schedules")},
             **{name: tenant["quotas"][name] for name in RATES},
         }
-        for tenant in found
+        for tenant in tenants
     ]
-    return rows(shown, TENANT_COLUMNS)
+    return rows(table_rows, TENANT_COLUMNS)
 
 
 async def run_quotas(client: Client, args: Namespace) -> Shown:
     """Runs `quorate access quotas`. Quotas that are not given stay unchanged."""
     from msgspec.structs import replace
 
-    named = {
+    changes = {
         field: getattr(args, name) for name, field in QUOTA_FIELDS.items() if hasattr(args, name)
     }
     view = await client.access.tenant(args.tenant)
-    if named:
-        view = await client.access.set_quotas(args.tenant, replace(view.quotas, **named))
+    if changes:
+        view = await client.access.set_quotas(args.tenant, replace(view.quotas, **changes))
     return item(view)
 
 
 def run_encrypt(args: Namespace) -> int:
     """Runs `quorate access encrypt`."""
     enabled = not args.off
-    left = with_client(args, lambda client: client.access.encrypt(args.tenant, enabled=enabled))
+    unencrypted_queues = with_client(
+        args, lambda client: client.access.encrypt(args.tenant, enabled=enabled)
+    )
     message = (
         f"payloads of {args.tenant} are {'encrypted' if enabled else 'unencrypted'} from now on"
     )
     print_done(args, message, {"name": args.tenant, "enabled": enabled})
-    if left:
-        names = ", ".join(left[:QUEUES_SHOWN]) + ", ..." * (len(left) > QUEUES_SHOWN)
+    if unencrypted_queues:
+        names = ", ".join(unencrypted_queues[:QUEUES_SHOWN]) + ", ..." * (
+            len(unencrypted_queues) > QUEUES_SHOWN
+        )
         complain(
             f"still unencrypted: {names}; to encrypt a queue with a dot in its name, run "
             "`quorate access encrypt` with the part before the dot"
@@ -264,8 +268,8 @@ async def run_delete(client: Client, args: Namespace) -> Shown:
 
 def run_rotate(args: Namespace) -> int:
     """Runs `quorate access rotate`."""
-    made = with_client(args, lambda client: client.access.rotate(args.id, overlap=args.overlap))
-    return print_key(args, made)
+    new_key = with_client(args, lambda client: client.access.rotate(args.id, overlap=args.overlap))
+    return print_key(args, new_key)
 
 
 async def run_revoke(client: Client, args: Namespace) -> Shown:

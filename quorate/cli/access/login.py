@@ -76,25 +76,25 @@ def run_login(args: argparse.Namespace) -> int:
     if args.token:
         token = os.environ.get(TOKEN_VARIABLE, "").strip() or sys.stdin.read().strip()
         return print_key(args, with_client(args, lambda client: client.access.login(token)))
-    view, node = with_client(args, _where)
+    view, node = with_client(args, _status_and_node_url)
     name = args.sign_on or (view.sign_on[0] if len(view.sign_on) == 1 else None)
     if name is None:
-        known = ", ".join(view.sign_on)
+        providers = ", ".join(view.sign_on)
         raise UsageError(
-            f"the cluster has several sign-on providers; name one of them: {known}"
-            if known
+            f"the cluster has several sign-on providers; name one of them: {providers}"
+            if providers
             else "this cluster has no sign-on provider: an admin can add one with `quorate access "
             "sign-on`"
         )
-    print(_in_browser(node, name), flush=True)
+    print(_sign_on_in_browser(node, name), flush=True)
     return 0
 
 
-async def _where(client: Any) -> Any:
+async def _status_and_node_url(client: Any) -> Any:
     return await client.access.status(), without_user(client.transport.node)
 
 
-def _in_browser(node: str, name: str) -> str:
+def _sign_on_in_browser(node: str, name: str) -> str:
     """Runs the sign-on in a local browser, and returns the API key that the cluster issues."""
     import webbrowser  # both are slow to import
     from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -133,10 +133,10 @@ async def run_sign_on(client: Client, args: argparse.Namespace) -> Shown:
     from ...clients.resources.access import SignOn
 
     if args.name is None:
-        found = plain(await client.access.sign_ons())
-        for row in found:
+        providers = plain(await client.access.sign_ons())
+        for row in providers:
             row["grants"] = [" ".join(_grant_row(grant)) for grant in row["grants"]]
-        return rows(found, COLUMNS)
+        return rows(providers, COLUMNS)
     if args.delete:
         await client.access.delete_sign_on(args.name)
         return done(f"sign-on provider {args.name} is deleted", {"name": args.name})
@@ -148,7 +148,7 @@ async def run_sign_on(client: Client, args: argparse.Namespace) -> Shown:
     sign_on = SignOn(
         issuer=args.issuer,
         client_id=args.client_id,
-        grants=tuple(_grant(*words) for words in args.allow),
+        grants=tuple(_parse_grant(*words) for words in args.allow),
         client_secret=args.client_secret,
         session_seconds=args.session,
     )
@@ -160,15 +160,15 @@ def _grant_row(grant: dict[str, Any]) -> tuple[str, str]:
     return f"{grant['claim']}={grant['value']}", grant["role"] + tenant
 
 
-def _grant(who: str, what: str) -> Grant:
+def _parse_grant(claim_text: str, role_text: str) -> Grant:
     from ...clients.resources.access import Grant
     from ...wire.api_keys import ROLES
 
-    claim, equals, value = who.partition("=")
-    role, _, tenant = what.partition("@")
+    claim, equals, value = claim_text.partition("=")
+    role, _, tenant = role_text.partition("@")
     if not (claim and equals and value) or role not in ROLES:
         raise UsageError(
-            f"--allow {who} {what} is not understood: write e.g. groups=ops operator; roles are "
-            f"{', '.join(ROLES)}"
+            f"--allow {claim_text} {role_text} is not understood: write e.g. groups=ops operator; "
+            f"roles are {', '.join(ROLES)}"
         )
     return Grant(claim=claim, value=value, role=role, tenant=tenant or None)  # type: ignore[arg-type]

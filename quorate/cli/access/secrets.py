@@ -23,21 +23,25 @@ COLUMNS = ("name", "tasks", "changed_at")
 def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "secrets", COLUMNS, "list the secrets; nobody can read their values")
-    store = leaf(verbs, "set", run_set, "store a secret, which is read from standard input")
-    store.add_argument("name")
-    store.add_argument(
+    set_parser = leaf(verbs, "set", run_set, "store a secret, which is read from standard input")
+    set_parser.add_argument("name")
+    set_parser.add_argument(
         "--file", type=Path, help="read the secret from this file instead of standard input"
     )
-    store.add_argument("--for", dest="tasks", type=_tasks, action="extend", help=FOR)
+    set_parser.add_argument(
+        "--for", dest="tasks", type=_parse_task_names, action="extend", help=FOR
+    )
     bind = leaf(verbs, "bind", run_bind, "change which tasks may use a secret; its value stays")
     bind.add_argument("name")
-    bind.add_argument("--for", dest="tasks", type=_tasks, action="extend", required=True, help=FOR)
+    bind.add_argument(
+        "--for", dest="tasks", type=_parse_task_names, action="extend", required=True, help=FOR
+    )
     add_delete(verbs, "secrets", "delete a secret; jobs that refer to it fail")
 
 
 def run_set(args: Namespace) -> int:
     """Runs `quorate secrets set`."""
-    value = _value(args)
+    value = _read_secret(args)
     view = with_client(args, lambda client: client.secrets.set(args.name, value, tasks=args.tasks))
     return _report(args, view)
 
@@ -48,20 +52,20 @@ def run_bind(args: Namespace) -> int:
     return _report(args, view)
 
 
-def _tasks(text: str) -> list[str]:
+def _parse_task_names(text: str) -> list[str]:
     return [name for part in text.split(",") if (name := part.strip())]
 
 
 def _report(args: Namespace, view: SecretView) -> int:
-    users = "every task" if view.tasks == ["*"] else ", ".join(view.tasks) or "no task"
-    facts = {"name": view.name, "tasks": view.tasks, "warning": view.warning}
-    print_done(args, f"The secret {view.name} is stored. It can be used by {users}.", facts)
+    allowed_tasks = "every task" if view.tasks == ["*"] else ", ".join(view.tasks) or "no task"
+    data = {"name": view.name, "tasks": view.tasks, "warning": view.warning}
+    print_done(args, f"The secret {view.name} is stored. It can be used by {allowed_tasks}.", data)
     if view.warning:
         complain(f"warning: {view.warning}")
     return 0
 
 
-def _value(args: Namespace) -> str:
+def _read_secret(args: Namespace) -> str:
     """Reads the secret from a prompt, stdin or a file, and strips a final newline. The secret is
     never a command-line argument, because other users of the machine can see arguments."""
     if args.file is None and sys.stdin.isatty():

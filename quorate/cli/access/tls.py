@@ -36,7 +36,7 @@ def add(verbs: Commands) -> None:
         "create the certificate authority of a cluster: ca.crt and ca.key",
         ["--json"],
     )
-    _out(ca)
+    _add_out_option(ca)
     option(
         ca,
         "--days",
@@ -70,7 +70,7 @@ def add(verbs: Commands) -> None:
             "that check it"
         ),
     )
-    _out(cert)
+    _add_out_option(cert)
     option(
         cert,
         "--days",
@@ -83,7 +83,7 @@ def add(verbs: Commands) -> None:
     show.add_argument("file", type=Path)
 
 
-def _out(parser: argparse.ArgumentParser) -> None:
+def _add_out_option(parser: argparse.ArgumentParser) -> None:
     option(
         parser,
         "--out",
@@ -104,9 +104,9 @@ def _days(text: str) -> int:
 
 def run_ca(args: argparse.Namespace) -> int:
     """Runs `quorate tls ca`."""
-    made = _library().make_authority(timedelta(days=args.days))
+    authority = _certificates_module().make_authority(timedelta(days=args.days))
     folder = Path(args.out)
-    crt, key = _write(made, folder / CA_CRT, folder / CA_KEY)
+    crt, key = _write_pair(authority, folder / CA_CRT, folder / CA_KEY)
     text = (
         f"{crt}  give it to every node\n{key}  keep it away from the nodes: anyone who "
         "has it can impersonate a node\nnext: quorate tls cert --ca "
@@ -118,7 +118,7 @@ def run_ca(args: argparse.Namespace) -> int:
 
 def run_cert(args: argparse.Namespace) -> int:
     """Runs `quorate tls cert`."""
-    library = _library()
+    library = _certificates_module()
     folder, ca = Path(args.out), Path(args.ca)
     if ca.is_file():
         ca = ca.parent
@@ -128,17 +128,17 @@ def run_cert(args: argparse.Namespace) -> int:
     authority_pem = _read(ca / CA_CRT)
     authority = library.read_authority(authority_pem, _read(ca / CA_KEY))
     _check_copy(folder / CA_CRT, authority_pem)
-    made = library.issue(authority, nodes, args.name, timedelta(days=args.days))
+    pair = library.issue(authority, nodes, args.name, timedelta(days=args.days))
     stem = library.file_stem(nodes[0])
-    crt, key = _write(made, folder / f"{stem}.crt", folder / f"{stem}.key")
+    crt, key = _write_pair(pair, folder / f"{stem}.crt", folder / f"{stem}.key")
     copy = _copy_authority(folder / CA_CRT, authority_pem)
     flags = ["--raft-tls-ca", copy, "--raft-tls-cert", crt, "--raft-tls-key", key]
     text = (
         f"{crt}\n{key}\n{copy}\nnext: copy these three files to {' and '.join(nodes)} and "
         f"start the node with\n  {shlex.join(map(str, flags))}"
     )
-    facts = {"nodes": nodes, "cert": str(crt), "key": str(key), "ca": str(copy)}
-    print_done(args, text, facts)
+    data = {"nodes": nodes, "cert": str(crt), "key": str(key), "ca": str(copy)}
+    print_done(args, text, data)
     return 0
 
 
@@ -158,14 +158,14 @@ def _copy_authority(path: Path, authority_pem: bytes) -> Path:
 
 def run_show(args: argparse.Namespace) -> int:
     """Runs `quorate tls show`."""
-    library = _library()
+    library = _certificates_module()
     certificate = library.read_certificate(_read(args.file))
-    print_item(args, _facts(library, certificate))
+    print_item(args, _certificate_details(library, certificate))
     return 0
 
 
-def _facts(library: Any, certificate: x509.Certificate) -> dict[str, Any]:
-    left = certificate.not_valid_after_utc - datetime.now(UTC)
+def _certificate_details(library: Any, certificate: x509.Certificate) -> dict[str, Any]:
+    time_left = certificate.not_valid_after_utc - datetime.now(UTC)
     return {
         "subject": certificate.subject.rfc4514_string(),
         "issuer": certificate.issuer.rfc4514_string(),
@@ -174,12 +174,12 @@ def _facts(library: Any, certificate: x509.Certificate) -> dict[str, Any]:
         "authority": library.is_authority(certificate),
         "valid_from": f"{certificate.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}",
         "valid_until": f"{certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}",
-        "days_left": round(left / timedelta(days=1), 1),
+        "days_left": round(time_left / timedelta(days=1), 1),
         "serial": f"{certificate.serial_number:x}",
     }
 
 
-def _library() -> Any:
+def _certificates_module() -> Any:
     try:
         from . import certificates
     except ImportError as error:
@@ -197,7 +197,7 @@ def _read(path: Path) -> bytes:
         raise UsageError(f"the file {path} does not exist{hint}") from None
 
 
-def _write(made: Pair, crt: Path, key: Path) -> tuple[Path, Path]:
+def _write_pair(pair: Pair, crt: Path, key: Path) -> tuple[Path, Path]:
     """Writes the certificate and its key: either both files or neither. Raises UsageError instead
     of overwriting a file, because a cluster may be using that file."""
     make_folder(crt.parent)
@@ -206,9 +206,9 @@ def _write(made: Pair, crt: Path, key: Path) -> tuple[Path, Path]:
             raise UsageError(
                 f"the file {path} exists and is not overwritten: move it or choose --out"
             )
-    create(key, made.key_pem(), 0o600)
+    create(key, pair.key_pem(), 0o600)
     try:
-        create(crt, made.certificate_pem(), 0o644)
+        create(crt, pair.certificate_pem(), 0o644)
     except OSError:
         with contextlib.suppress(OSError):
             key.unlink()

@@ -70,17 +70,19 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
     ICS are not installed."""
     if not raw.strip():
         raise CalendarRefused("the file is empty")
-    for mark, what in NO_CALENDARS:
-        if raw.startswith(mark):
-            raise CalendarRefused(f"the file is not a calendar, but {what}")
+    for magic, advice in NO_CALENDARS:
+        if raw.startswith(magic):
+            raise CalendarRefused(f"the file is not a calendar, but {advice}")
     from . import email_attachments
 
     notes: list[str] = []
-    texts = [_decoded(part, charset, notes) for part, charset in email_attachments.parts_of(raw)]
+    texts = [_decode(part, charset, notes) for part, charset in email_attachments.parts_of(raw)]
     calendars = [text for text in texts if "BEGIN:VCALENDAR" in text[:10_000].upper()]
-    if given := wanted.dates if calendars else wanted.timezone:
+    if misplaced_value := wanted.dates if calendars else wanted.timezone:
         flag, kind = ("--dates", "CSV") if calendars else ("--timezone", "ICS")
-        raise CalendarRefused(f"{flag} {given} is for {kind} calendar files only: leave it out")
+        raise CalendarRefused(
+            f"{flag} {misplaced_value} is for {kind} calendar files only: leave it out"
+        )
     if calendars:
         from .ics import events_of
 
@@ -97,12 +99,12 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
     return Found(_days_of(events, wanted, notes), notes)
 
 
-def _decoded(raw: bytes, charset: str, notes: list[str]) -> str:
+def _decode(raw: bytes, charset: str, notes: list[str]) -> str:
     from ...wire.parsing.text_encodings import decode_text
 
     if b"BEGIN:VCALENDAR" in raw[:10_000].upper() and _SPLIT_CHARACTER.search(raw):
         with suppress(UnicodeDecodeError):  # In another encoding, these bytes are whole characters.
-            return _LINE_WITH_SPLITS.sub(_rejoined, raw).decode("utf-8-sig")
+            return _LINE_WITH_SPLITS.sub(_repair_fold, raw).decode("utf-8-sig")
     try:
         return decode_text(raw, charset)
     except ValueError as error:
@@ -115,20 +117,20 @@ def _decoded(raw: bytes, charset: str, notes: list[str]) -> str:
     return raw.decode("cp1252", "replace")
 
 
-def _rejoined(line: re.Match[bytes]) -> bytes:
+def _repair_fold(line: re.Match[bytes]) -> bytes:
     """Repairs an ICS line in which a fold (a line continuation) splits a UTF-8 character. Such
     folds are moved to the end of the line, so that line numbers stay valid."""
     joined = _SPLIT_CHARACTER.sub(b"", line[0])
     return joined + b"\n " * (len(line[0].splitlines()) - len(joined.splitlines()))
 
 
-def _days_of(events: Iterable[Event], wanted: Wanted, notes: list[str]) -> dict[date, str]:
-    every = [*events]
-    chosen = [event for event in every if _fits(event, wanted)]
-    if every and not chosen:
-        raise CalendarRefused(_why_none(every, wanted))
+def _days_of(events: Iterable[Event], options: Wanted, notes: list[str]) -> dict[date, str]:
+    all_events = [*events]
+    chosen = [event for event in all_events if _matches_filter(event, options)]
+    if all_events and not chosen:
+        raise CalendarRefused(_no_match_message(all_events, options))
     partial = [event for event in chosen if not event.is_whole]
-    if partial and not wanted.part_days:
+    if partial and not options.part_days:
         chosen = [event for event in chosen if event.is_whole]
         notes.append(
             f"left out {len(partial)} event(s) that cover only part of a day "
@@ -137,30 +139,33 @@ def _days_of(events: Iterable[Event], wanted: Wanted, notes: list[str]) -> dict[
     labels: dict[date, dict[str, None]] = {}
     for event in chosen:
         for day in event.days:
-            if not wanted.years or day.year in wanted.years:
+            if not options.years or day.year in options.years:
                 labels.setdefault(day, {})[event.label] = None
     if not labels:
-        years = f" in {', '.join(map(str, wanted.years))}" if wanted.years else ""
+        years = f" in {', '.join(map(str, options.years))}" if options.years else ""
         raise CalendarRefused("; ".join([f"the file has no holidays{years}", *notes]))
-    return {day: _joined(labels[day]) for day in sorted(labels)}
+    return {day: _join_labels(labels[day]) for day in sorted(labels)}
 
 
-def _fits(event: Event, wanted: Wanted) -> bool:
-    category = wanted.category.casefold()
-    return wanted.only.casefold() in event.label.casefold() and (
+def _matches_filter(event: Event, options: Wanted) -> bool:
+    category = options.category.casefold()
+    return options.only.casefold() in event.label.casefold() and (
         not category or any(category == each.casefold() for each in event.categories)
     )
 
 
-def _why_none(events: list[Event], wanted: Wanted) -> str:
-    if wanted.category:
-        known = _format_names(name for event in events for name in event.categories)
-        if not known:
-            return f"--category {wanted.category}: the events of this file have no categories"
-        message = f"no event of category {wanted.category!r}"
-        return f"{message}{f' is named {wanted.only!r}' * bool(wanted.only)}: there are {known}"
+def _no_match_message(events: list[Event], options: Wanted) -> str:
+    if options.category:
+        category_names = _format_names(name for event in events for name in event.categories)
+        if not category_names:
+            return f"--category {options.category}: the events of this file have no categories"
+        message = f"no event of category {options.category!r}"
+        return (
+            f"{message}{f' is named {options.only!r}' * bool(options.only)}: there are "
+            f"{category_names}"
+        )
     return (
-        f"no event is named {wanted.only!r}: there are "
+        f"no event is named {options.only!r}: there are "
         f"{_format_names(each.label for each in events)}"
     )
 
@@ -170,7 +175,7 @@ def _format_names(texts: Iterable[str]) -> str:
     return ", ".join(names[:SHOWN_MAX]) + ", ..." * (len(names) > SHOWN_MAX)
 
 
-def _joined(labels: Iterable[str]) -> str:
+def _join_labels(labels: Iterable[str]) -> str:
     text = " / ".join(filter(None, labels))
     is_long = len(text) > DAY_LABEL_CHARACTERS_MAX
     return text[: DAY_LABEL_CHARACTERS_MAX - 1] + "…" if is_long else text

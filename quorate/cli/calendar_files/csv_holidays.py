@@ -40,49 +40,52 @@ Row = tuple[int, list[str]]  # A row's line number and cells.
 def events_of(text: str, dates: Order) -> list[Event]:
     """Parses the rows into events. Raises CalendarRefused, which names each invalid row."""
     rows = _rows_of(text)
-    header, columns = _columns_of(rows)
+    header_rows, columns = _columns_of(rows)
     if "start" not in columns:
         raise CalendarRefused(
             "no column has dates: the file needs one called date, or dates like 2026-12-25"
         )
-    body = rows[header:]
-    faults: list[str] = []
-    found: list[tuple[Row, Written, Written | None]] = []
+    body = rows[header_rows:]
+    errors: list[str] = []
+    dated_rows: list[tuple[Row, Written, Written | None]] = []
     for row in body:
         try:
-            start, end = _written(row, columns, "start"), _written(row, columns, "end")
+            start, end = (
+                _read_date_cell(row, columns, "start"),
+                _read_date_cell(row, columns, "end"),
+            )
             if start is None:
                 raise CalendarRefused("this row has no date")
-            found.append((row, start, end))
+            dated_rows.append((row, start, end))
         except CalendarRefused as error:
-            faults.append(f"line {row[0]}: {error}")
-    _refuse(faults)
+            errors.append(f"line {row[0]}: {error}")
+    _raise_if_errors(errors)
     order = order_of(
-        ((row[0], each) for row, *pair in found for each in pair if each is not None), dates
+        ((row[0], each) for row, *pair in dated_rows for each in pair if each is not None), dates
     )
     events = []
-    for row, start, end in found:
+    for row, start, end in dated_rows:
         try:
             events.append(_event(row[1], columns, start, end, order))
         except ValueError as error:
-            faults.append(f"line {row[0]}: {error}")
-    _refuse(faults)
+            errors.append(f"line {row[0]}: {error}")
+    _raise_if_errors(errors)
     return events
 
 
-def _refuse(faults: Sequence[str]) -> None:
-    if faults:
-        more = f"; and {len(faults) - FAULTS_SHOWN} more lines" * (len(faults) > FAULTS_SHOWN)
-        raise CalendarRefused("; ".join(faults[:FAULTS_SHOWN]) + more)
+def _raise_if_errors(errors: Sequence[str]) -> None:
+    if errors:
+        more = f"; and {len(errors) - FAULTS_SHOWN} more lines" * (len(errors) > FAULTS_SHOWN)
+        raise CalendarRefused("; ".join(errors[:FAULTS_SHOWN]) + more)
 
 
 def _rows_of(text: str) -> list[Row]:
     """Parses the CSV text and returns its non-empty rows. Tries each separator, and chooses the
     separator with which the most rows have a cell that is a date."""
     text = re.sub(r"\A\s*sep=.\r?\n", "", text)  # a hint for Excel, not a row
-    best: list[Row] = []
-    chosen = SEPARATORS[0]
-    most = (-1, -1)
+    best_rows: list[Row] = []
+    best_separator = SEPARATORS[0]
+    best_rank = (-1, -1)
     for separator in SEPARATORS:
         reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator)
         rows, line = [], 1
@@ -93,11 +96,13 @@ def _rows_of(text: str) -> list[Row]:
                 line = reader.line_num + 1
         except csv.Error as error:
             raise CalendarRefused(f"line {line}: this is not valid CSV ({error})") from None
-        dated = sum(any(map(_is_date, cells)) for _, cells in rows)
-        if (rank := (dated, max((len(cells) for _, cells in rows), default=0))) > most:
-            best, most, chosen = rows, rank, separator
-    _require_closed_quotes(text, chosen)
-    return best
+        dated_row_count = sum(any(map(_is_date, cells)) for _, cells in rows)
+        if (
+            rank := (dated_row_count, max((len(cells) for _, cells in rows), default=0))
+        ) > best_rank:
+            best_rows, best_rank, best_separator = rows, rank, separator
+    _require_closed_quotes(text, best_separator)
+    return best_rows
 
 
 def _require_closed_quotes(text: str, separator: str) -> None:
@@ -124,32 +129,34 @@ def _is_date(cell: str) -> bool:
 def _columns_of(rows: Sequence[Row]) -> tuple[int, dict[str, int]]:
     """Returns the number of title and header rows, and the index of each known column. Without a
     header, date columns are recognized by their values, and the first text column is the label."""
-    for place, (_, cells) in enumerate(rows):
+    for row_index, (_, cells) in enumerate(rows):
         if any(map(_is_date, cells)):
-            dated = [n for n, cell in enumerate(cells) if _is_date(cell)]
-            columns = dict(zip(("start", "end"), dated, strict=False))
-            texts = [n for n, cell in enumerate(cells) if n not in dated and _is_name(cell)]
-            return place, columns | ({"label": texts[0]} if texts else {})
+            date_columns = [n for n, cell in enumerate(cells) if _is_date(cell)]
+            columns = dict(zip(("start", "end"), date_columns, strict=False))
+            text_columns = [
+                n for n, cell in enumerate(cells) if n not in date_columns and _has_letters(cell)
+            ]
+            return row_index, columns | ({"label": text_columns[0]} if text_columns else {})
         columns = {}
         for n, cell in enumerate(cells):
             name = re.sub(r"[\W_]", "", cell.lower())
             if name in KNOWN:
                 columns.setdefault(KNOWN[name], n)
         if "start" in columns and (len(columns) > 1 or len(cells) == 1):
-            return place + 1, columns
+            return row_index + 1, columns
     return len(rows), {}
 
 
-def _is_name(cell: str) -> bool:
+def _has_letters(cell: str) -> bool:
     return any(c.isalpha() for c in cell)
 
 
 def _cell(cells: Sequence[str], columns: dict[str, int], name: str) -> str:
-    place = columns.get(name, len(cells))
-    return cells[place] if place < len(cells) else ""
+    index = columns.get(name, len(cells))
+    return cells[index] if index < len(cells) else ""
 
 
-def _written(row: Row, columns: dict[str, int], name: str) -> Written | None:
+def _read_date_cell(row: Row, columns: dict[str, int], name: str) -> Written | None:
     text = _cell(row[1], columns, name)
     found = read_date(text)
     if text and found is None:
@@ -175,15 +182,15 @@ def _event(
             f"the holiday lasts from {first} to {last}, longer than the limit of "
             f"{EVENT_DAYS_MAX} days: correct one of these dates"
         )
-    begins = _time(start, _cell(cells, columns, "start_time"))
-    ends = _time(end, _cell(cells, columns, "end_time")) if end is not None else None
-    if ends == MIDNIGHT and last > first:  # The end is exclusive.
+    start_time = _time(start, _cell(cells, columns, "start_time"))
+    end_time = _time(end, _cell(cells, columns, "end_time")) if end is not None else None
+    if end_time == MIDNIGHT and last > first:  # The end is exclusive.
         last -= timedelta(days=1)
     is_all_day = _cell(cells, columns, "all_day").lower() in YES
     is_full_day = is_all_day or (
-        begins in (None, MIDNIGHT) and (ends in (None, MIDNIGHT) or ends >= DAY_END)
+        start_time in (None, MIDNIGHT) and (end_time in (None, MIDNIGHT) or end_time >= DAY_END)
     )
-    if begins == ends == MIDNIGHT and end is not None and _date(end, order) == first:
+    if start_time == end_time == MIDNIGHT and end is not None and _date(end, order) == first:
         is_full_day = True  # Some programs write a single whole day like this.
     categories = re.split(r"[;,]", _cell(cells, columns, "category"))
     return Event(
@@ -202,8 +209,7 @@ def _date(written: Written, order: Order) -> date:
 
 
 def _time(written: Written, cell: str) -> time | None:
-
-    return written.clock or (read_clock(cell) if cell else None) or written.clock
+    return written.clock or (read_clock(cell) if cell else None)
 
 
 def days_between(first: date, last: date) -> tuple[date, ...]:
@@ -271,20 +277,20 @@ class Written(Struct, frozen=True):
 def read_date(text: str) -> Written | None:
     """Parses a cell as a date. Returns None if the text is not a date."""
     text = text.strip()
-    if found := _YEAR_FIRST.fullmatch(text):
-        if not found[2] and len(found[3] + found[4]) < 4:
+    if match := _YEAR_FIRST.fullmatch(text):
+        if not match[2] and len(match[3] + match[4]) < 4:
             return None  # Digits that are not a date.
-        year, first, second, order = int(found[1]), int(found[3]), int(found[4]), "mdy"
-    elif found := _NUMBERS.fullmatch(text):
-        first, second, year = int(found[1]), int(found[3]), _year(found[4])
-        order = "dmy" if found[2] == "." else ""
-    elif (found := _DAY_MONTH.fullmatch(text)) and (month := _month(found[2])):
-        first, second, year, order = int(found[1]), month, _year(found[3]), "dmy"
-    elif (found := _MONTH_DAY.fullmatch(text)) and (month := _month(found[1])):
-        first, second, year, order = month, int(found[2]), _year(found[3]), "mdy"
+        year, first, second, order = int(match[1]), int(match[3]), int(match[4]), "mdy"
+    elif match := _NUMBERS.fullmatch(text):
+        first, second, year = int(match[1]), int(match[3]), _year(match[4])
+        order = "dmy" if match[2] == "." else ""
+    elif (match := _DAY_MONTH.fullmatch(text)) and (month := _month(match[2])):
+        first, second, year, order = int(match[1]), month, _year(match[3]), "dmy"
+    elif (match := _MONTH_DAY.fullmatch(text)) and (month := _month(match[1])):
+        first, second, year, order = month, int(match[2]), _year(match[3]), "mdy"
     else:
         return None
-    clock = read_clock(found["time"]) if found["time"] else None
+    clock = read_clock(match["time"]) if match["time"] else None
     return Written(text, year, first, second, order, clock)  # type: ignore[arg-type]
 
 
@@ -299,13 +305,13 @@ def _month(name: str) -> int:
 def read_clock(text: str) -> time | None:
     """Parses a time of day. Raises CalendarRefused for a UTC time whose date depends on the time
     zone."""
-    found = _CLOCK.fullmatch(text.strip())
-    if found is None:
+    match = _CLOCK.fullmatch(text.strip())
+    if match is None:
         return None
-    hour, minute, half = int(found[1]), int(found[2]), (found[3] or "").lower()
-    if half[:1] in ("a", "p"):
-        hour = hour % 12 + 12 * (half[0] == "p")
-    if (found[4] or "").upper() in ("Z", "UTC") and (hour or minute):
+    hour, minute, suffix = int(match[1]), int(match[2]), (match[3] or "").lower()
+    if suffix[:1] in ("a", "p"):
+        hour = hour % 12 + 12 * (suffix[0] == "p")
+    if (match[4] or "").upper() in ("Z", "UTC") and (hour or minute):
         raise CalendarRefused(
             f"{text!r} is a time in UTC, so its date depends on the time zone: export the "
             "calendar again with local dates"
@@ -317,12 +323,12 @@ def order_of(dates: Iterable[tuple[int, Written]], asked: Order) -> Order:
     """Returns whether a file writes the day or the month first, given its dates with their lines.
     Raises CalendarRefused if no row decides, or if rows contradict each other."""
     hints: dict[Order, tuple[int, Written]] = {}
-    doubtful: tuple[int, Written] | None = None
+    ambiguous: tuple[int, Written] | None = None
     for line, written in dates:
         if hint := written.hint():
             hints.setdefault(hint, (line, written))
-        elif written.is_open() and doubtful is None:
-            doubtful = line, written
+        elif written.is_open() and ambiguous is None:
+            ambiguous = line, written
     if asked:
         other: Order = "mdy" if asked == "dmy" else "dmy"
         if other in hints:
@@ -330,13 +336,13 @@ def order_of(dates: Iterable[tuple[int, Written]], asked: Order) -> Order:
             raise CalendarRefused(f"line {line}: {written.text!r} does not fit --dates {asked}")
         return asked
     if len(hints) > 1:
-        (line, one), (line_2, other_one) = hints["dmy"], hints["mdy"]
+        (line, dmy_date), (line_2, mdy_date) = hints["dmy"], hints["mdy"]
         raise CalendarRefused(
-            f"line {line} writes the day first ({one.text}), line {line_2} the month "
-            f"({other_one.text}): write all dates as 2026-12-25"
+            f"line {line} writes the day first ({dmy_date.text}), line {line_2} the month "
+            f"({mdy_date.text}): write all dates as 2026-12-25"
         )
-    if not hints and doubtful is not None:
-        line, written = doubtful
+    if not hints and ambiguous is not None:
+        line, written = ambiguous
         day_first, month_first = written.date("dmy"), written.date("mdy")
         raise CalendarRefused(
             f"line {line}: {written.text!r} is {day_first:%d %B} or {month_first:%d %B}, and no "

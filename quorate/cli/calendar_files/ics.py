@@ -32,7 +32,7 @@ _BEGINNING, _END = (
     re.compile(rf"^{word}:VCALENDAR\b", re.IGNORECASE | re.MULTILINE) for word in ("BEGIN", "END")
 )
 # vCalendar 1.0, which phones and old programs write. A line that ends with = is continued.
-_QUOTED = re.compile(
+_QUOTED_PRINTABLE = re.compile(
     r"^(?P<name>[\w-]+)(?P<more>(?:;[^:\r\n]*)?;ENCODING=QUOTED-PRINTABLE[^:\r\n]*):"
     r"(?P<text>(?:.*=\r?\n)*.*)",
     re.IGNORECASE | re.MULTILINE,
@@ -49,30 +49,30 @@ def events_of(
         from recurring_ical_events import of
     except ImportError:
         raise ImportError(f"reading ICS files needs more packages: {INSTALL}") from None
-    ending, endless = Calendar(), Calendar()
+    finite, endless = Calendar(), Calendar()
     zones: set[str] = set()
     for text in texts:
-        found = _components(text, zones)
-        forever = {each.get("UID") for each in found if _is_endless(each)}
-        for each in found:
-            (endless if each.get("UID") in forever else ending).add_component(each)
-    own_zone = _zone(wanted.timezone)
-    if wanted.timezone and own_zone is None:
+        components = _components(text, zones)
+        endless_uids = {component.get("UID") for component in components if _is_endless(component)}
+        for component in components:
+            (endless if component.get("UID") in endless_uids else finite).add_component(component)
+    user_zone = _zone(wanted.timezone)
+    if wanted.timezone and user_zone is None:
         raise CalendarRefused(
             f"--timezone {wanted.timezone} is unknown: use a name like Europe/Berlin"
         )
-    zone = own_zone or _zone(zones.pop() if len(zones) == 1 else "")
-    for each in of(ending).between(FIRST, LAST):
-        yield from _event(each, own_zone, zone, wanted.part_days)
+    zone = user_zone or _zone(zones.pop() if len(zones) == 1 else "")
+    for component in of(finite).between(FIRST, LAST):
+        yield from _event(component, user_zone, zone, wanted.part_days)
     if endless.subcomponents:
         years = wanted.years or tuple(range(this_year, this_year + YEARS_AHEAD))
-        for each in of(endless).between(date(min(years), 1, 1), date(max(years) + 1, 1, 1)):
-            for event in _event(each, own_zone, zone, wanted.part_days):
+        for component in of(endless).between(date(min(years), 1, 1), date(max(years) + 1, 1, 1)):
+            for event in _event(component, user_zone, zone, wanted.part_days):
                 yield replace(event, days=tuple(day for day in event.days if day.year in years))
         if not wanted.years:
-            named = ", ".join(map(str, years))
+            years_text = ", ".join(map(str, years))
             notes.append(
-                f"endless recurring events were expanded for {named}: --years selects others"
+                f"endless recurring events were expanded for {years_text}: --years selects others"
             )
 
 
@@ -86,24 +86,26 @@ def _components(text: str, zones: set[str]) -> list[Component]:
     if len(_BEGINNING.findall(text)) > len(_END.findall(text)):
         raise CalendarRefused("the file is cut off (END:VCALENDAR is missing): download it again")
     try:
-        calendars = Calendar.from_ical(_QUOTED.sub(_plain, text), multiple=True)
+        calendars = Calendar.from_ical(
+            _QUOTED_PRINTABLE.sub(_decode_quoted_printable, text), multiple=True
+        )
     except (ValueError, KeyError, IndexError) as error:
         raise CalendarRefused(f"this is not a valid ICS file: {error}") from None
     lines = [n for n, line in enumerate(text.splitlines(), 1) if _begins_event(line)]
-    events, faults = [], []
+    events, errors = [], []
     for calendar in calendars:
         zones |= {str(calendar.get("X-WR-TIMEZONE", "UTC"))} - {"UTC", "Etc/UTC"}
         zones |= {str(each.get("TZID")) for each in calendar.walk("VTIMEZONE")} - {"UTC"}
         for event in calendar.walk("VEVENT"):
             line = lines.pop(0) if lines else 0
-            if fault := _fault(event):
-                faults.append(f"line {line} ({one_line(event.get('SUMMARY', ''))}): {fault}")
+            if event_error := _event_error(event):
+                errors.append(f"line {line} ({one_line(event.get('SUMMARY', ''))}): {event_error}")
             event.setdefault("UID", f"line {line}")  # Events without a UID would be merged.
             if str(calendar.get("METHOD", "")).upper() == "CANCEL":
                 event["STATUS"] = "CANCELLED"
             events.append(event)
-    if faults:
-        raise CalendarRefused("; ".join(faults[:FAULTS_SHOWN]))
+    if errors:
+        raise CalendarRefused("; ".join(errors[:FAULTS_SHOWN]))
     return events
 
 
@@ -111,18 +113,18 @@ def _begins_event(line: str) -> bool:
     return line.strip().upper() == "BEGIN:VEVENT"
 
 
-def _plain(found: re.Match[str]) -> str:
+def _decode_quoted_printable(match: re.Match[str]) -> str:
     """Returns the line with its quoted-printable encoding decoded."""
-    charset = re.search(r"CHARSET=([\w-]+)", found["more"], re.IGNORECASE)
-    raw = quopri.decodestring(found["text"].encode("latin-1", "replace"))
+    charset = re.search(r"CHARSET=([\w-]+)", match["more"], re.IGNORECASE)
+    raw = quopri.decodestring(match["text"].encode("latin-1", "replace"))
     try:
         text = raw.decode(charset[1] if charset else "utf-8")
     except (UnicodeDecodeError, LookupError):
         text = raw.decode("cp1252", "replace")
-    return f"{found['name']}:" + re.sub(r"\r?\n", r"\\n", text)
+    return f"{match['name']}:" + re.sub(r"\r?\n", r"\\n", text)
 
 
-def _fault(event: Component) -> str:
+def _event_error(event: Component) -> str:
     """Returns why the event's days cannot be determined, or an empty string."""
     for name, message in event.errors:
         if name in TIMES:
@@ -152,7 +154,7 @@ def _zone(name: str) -> tzinfo | None:
 
 
 def _event(
-    event: Component, own_zone: tzinfo | None, zone: tzinfo | None, part_days: bool
+    event: Component, user_zone: tzinfo | None, zone: tzinfo | None, part_days: bool
 ) -> Iterator[Event]:
     """Yields the days of an event, or nothing if it was cancelled."""
     if str(event.get("STATUS", "")).upper() == "CANCELLED":
@@ -164,7 +166,7 @@ def _event(
     if isinstance(first, datetime):
         if not part_days and _is_utc(first) and _is_utc(end) and end - first < PART_OF_A_DAY:
             zone = zone or UTC  # The event is left out in any time zone.
-        first, end = (_local(each, own_zone, zone, label) for each in (first, end))
+        first, end = (_to_local_time(each, user_zone, zone, label) for each in (first, end))
         is_full_day = first.time() == time() and (end.time() == time() or end.time() >= DAY_END)
         is_full_day = is_full_day and end > first
         first, end = first.date(), (end - timedelta(microseconds=1) * (end > first)).date()
@@ -178,22 +180,22 @@ def _date_or_time(event: Component, name: str) -> Any:
     return found.dt
 
 
-def _local(
-    timestamp: datetime, own_zone: tzinfo | None, zone: tzinfo | None, label: str
+def _to_local_time(
+    timestamp: datetime, user_zone: tzinfo | None, zone: tzinfo | None, label: str
 ) -> datetime:
     """Converts a timestamp to a naive local time, in the time zone that the user, the event or the
     file names."""
     if timestamp.tzinfo is None:
         return timestamp
-    if own_zone is None and timestamp.utcoffset() == timedelta() and _is_utc(timestamp):
+    if user_zone is None and timestamp.utcoffset() == timedelta() and _is_utc(timestamp):
         if zone is None:
             raise CalendarRefused(
                 f"{label or 'a calendar entry'} begins at {timestamp:%Y-%m-%d %H:%M} UTC, so the "
                 "date of this holiday depends on the time zone: pass yours, e.g. --timezone "
                 "Europe/Berlin"
             )
-        own_zone = zone
-    return (timestamp.astimezone(own_zone) if own_zone else timestamp).replace(tzinfo=None)
+        user_zone = zone
+    return (timestamp.astimezone(user_zone) if user_zone else timestamp).replace(tzinfo=None)
 
 
 def _is_utc(timestamp: datetime) -> bool:

@@ -39,7 +39,7 @@ LEAVE_SECONDS = 5.0
 PLACES = ("pool", "workers", "released")
 REPEAT_SECONDS = 60.0  # The command is repeated at this interval until it takes effect.
 COMMAND_SECONDS = 600.0
-_PLACE = re.compile(r"\{(\w+)\}")
+_PLACEHOLDER = re.compile(r"\{(\w+)\}")
 
 
 def lock_of(pool: str) -> str:
@@ -60,7 +60,7 @@ class PoolLocks:
         self._ttl_s = min(max(LOCK_TTL_SECONDS, LOCK_RENEWALS * every_seconds), TTL_SECONDS_MAX)
         self._owner = f"scaling run {socket.gethostname()}-{os.getpid()}-{secrets.token_hex(4)}"
         self._renewed_s: dict[str, float] = {}  # When each lock that we hold was last renewed.
-        self._asked: set[str] = set()  # Locks that we may hold, since a response can be lost.
+        self._maybe_held: set[str] = set()  # Locks that we may hold, since a response can be lost.
         self._warned: set[str] = set()  # Pools for which a warning was printed.
 
     async def is_ours(self, pool: str) -> bool:
@@ -70,13 +70,13 @@ class PoolLocks:
         if now_s < self._renewed_s.get(pool, float("-inf")) + self._ttl_s / LOCK_RENEWALS:
             return True
         self._renewed_s.pop(pool, None)
-        self._asked.add(pool)
+        self._maybe_held.add(pool)
         try:
             await self._client.locks.acquire(lock_of(pool), self._owner, ttl=self._ttl_s)
         except Unavailable:
             raise
         except QuorateError as error:
-            self._asked.discard(pool)
+            self._maybe_held.discard(pool)
             if isinstance(error, Conflict) and error.code == "locked":
                 self._warn_once(
                     pool,
@@ -96,8 +96,8 @@ class PoolLocks:
 
     async def leave(self) -> None:
         """Releases the locks, so that a standby need not wait for them to expire."""
-        locks = [lock_of(pool) for pool in self._asked]
-        self._asked.clear()
+        locks = [lock_of(pool) for pool in self._maybe_held]
+        self._maybe_held.clear()
         self._renewed_s.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_SECONDS):
@@ -135,15 +135,15 @@ class Command:
             ) from None
         if not self._words:
             raise UsageError("--command is empty: give the program that resizes a pool")
-        for name in _PLACE.findall(text):
+        for name in _PLACEHOLDER.findall(text):
             if name not in PLACES:
-                known = ", ".join(f"{{{each}}}" for each in PLACES)
+                supported = ", ".join(f"{{{each}}}" for each in PLACES)
                 raise UsageError(
-                    f"--command contains the unknown placeholder {{{name}}}: use only {known}"
+                    f"--command contains the unknown placeholder {{{name}}}: use only {supported}"
                 )
 
     def words(self, texts: Mapping[str, str]) -> list[str]:
-        return [_PLACE.sub(lambda place: texts[place[1]], word) for word in self._words]
+        return [_PLACEHOLDER.sub(lambda match: texts[match[1]], word) for word in self._words]
 
     async def run(self, **texts: str) -> bool:
         """Runs the command with its output passed through, and returns whether it succeeded."""
@@ -177,7 +177,9 @@ class Size:
 
     def __init__(self, bounds: Bounds, present: int, now_s: float) -> None:
         self._bounds = bounds
-        self._wanted = deque([(now_s, present)])  # Sliding-window maxima, in decreasing order.
+        self._demand_maxima = deque(
+            [(now_s, present)]
+        )  # Sliding-window maxima, in decreasing order.
         self.requested = present
         self.requested_at_s = float("-inf")
         # A previous autoscaler may have drained workers without running its command.
@@ -188,15 +190,15 @@ class Size:
         """Records the wanted size, and returns the pool's next size. That is the largest size
         wanted during the cooldown, limited to the bounds and to one step from the last requested
         size."""
-        bounds, times = self._bounds, self._wanted
-        while times and times[-1][1] <= wanted:
-            times.pop()
-        times.append((now_s, wanted))
-        while times[0][0] <= now_s - bounds.calm_seconds and len(times) > 1:
-            times.popleft()
-        most = min(max(times[0][1], bounds.minimum), bounds.maximum)
-        step = bounds.step or abs(most - self.requested)
-        return max(self.requested - step, min(self.requested + step, most))
+        bounds, maxima = self._bounds, self._demand_maxima
+        while maxima and maxima[-1][1] <= wanted:
+            maxima.pop()
+        maxima.append((now_s, wanted))
+        while maxima[0][0] <= now_s - bounds.calm_seconds and len(maxima) > 1:
+            maxima.popleft()
+        target = min(max(maxima[0][1], bounds.minimum), bounds.maximum)
+        step = bounds.step or abs(target - self.requested)
+        return max(self.requested - step, min(self.requested + step, target))
 
 
 class Actuator:
@@ -219,11 +221,11 @@ class Actuator:
         self._pools = pools
         self._target_s = target_seconds
         self._worker_slots = worker_slots
-        self._every_s = every_seconds
+        self._poll_interval_s = every_seconds
         self._pool_locks = PoolLocks(client, every_seconds)
-        self._seen: set[str] = set()  # Pools that the cluster has reported.
+        self._seen_pools: set[str] = set()  # Pools that the cluster has reported.
         self._sizes: dict[str, Size] = {}
-        self._fitting: dict[str, asyncio.Task[None]] = {}
+        self._resize_tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
         try:
@@ -232,28 +234,28 @@ class Actuator:
                     await self.poll()
                 except QuorateError as error:
                     complain(f"pools were not resized: {error}")
-                await asyncio.sleep(self._every_s)
+                await asyncio.sleep(self._poll_interval_s)
         finally:
-            for task in self._fitting.values():
+            for task in self._resize_tasks.values():
                 task.cancel()
-            await asyncio.gather(*self._fitting.values(), return_exceptions=True)
+            await asyncio.gather(*self._resize_tasks.values(), return_exceptions=True)
             await self._pool_locks.leave()
 
     async def poll(self) -> None:
         """Checks all pools once and resizes them concurrently. A resize that outlasts the polling
         interval continues in the background."""
-        asked = [await self._view(name) for name in self._pools]
-        for found in asked or await self._views(None):
-            if found is None:
+        named_views = [await self._view(name) for name in self._pools]
+        for pool_view in named_views or await self._views(None):
+            if pool_view is None:
                 continue
-            view = self._with_minimum(found)
+            view = self._with_minimum(pool_view)
             name = view.pool
             is_ours = await self._pool_locks.is_ours(name)
-            workers = self._size(view, is_ours)
-            if is_ours and (name not in self._fitting or self._fitting[name].done()):
-                self._fitting[name] = asyncio.create_task(self._fit(view, workers))
-        if self._fitting:
-            await asyncio.wait([*self._fitting.values()], timeout=self._every_s)
+            workers = self._target_size(view, is_ours)
+            if is_ours and (name not in self._resize_tasks or self._resize_tasks[name].done()):
+                self._resize_tasks[name] = asyncio.create_task(self._try_resize(view, workers))
+        if self._resize_tasks:
+            await asyncio.wait([*self._resize_tasks.values()], timeout=self._poll_interval_s)
 
     def _with_minimum(self, view: PoolView) -> PoolView:
         """Applies the minimum for the time of day. The autoscaler does this itself, because the
@@ -276,16 +278,16 @@ class Actuator:
         except Unavailable:
             raise
         except QuorateError as error:
-            if isinstance(error, NotFound) and name not in self._seen:
+            if isinstance(error, NotFound) and name not in self._seen_pools:
                 if name not in self._sizes:
                     complain(str(error))
                 return PoolView(name)
             complain(f"the pool {name} was not resized: {error}")
             return None
-        self._seen.add(name)
+        self._seen_pools.add(name)
         return found
 
-    def _size(self, view: PoolView, is_ours: bool) -> int:
+    def _target_size(self, view: PoolView, is_ours: bool) -> int:
         """Records the pool's demand and returns its target size. A standby autoscaler also calls
         this, so that it knows the recent demand when it takes over."""
         now_s = asyncio.get_running_loop().time()
@@ -296,16 +298,16 @@ class Actuator:
             size.requested, size.is_new = view.workers, True
         return size.next(view.wanted_workers, now_s)
 
-    async def _fit(self, view: PoolView, workers: int) -> None:
+    async def _try_resize(self, view: PoolView, workers: int) -> None:
         try:
-            await self._change(view, workers)
+            await self._resize(view, workers)
         except QuorateError as error:
             complain(f"the pool {view.pool} was not resized: {error}")
 
-    async def _change(self, view: PoolView, workers: int) -> None:
+    async def _resize(self, view: PoolView, workers: int) -> None:
         size = self._sizes[view.pool]
         if size.is_new:
-            size.is_leaving = bool(await self._release(view, view.workers))
+            size.is_leaving = bool(await self._drain_excess(view, view.workers))
             size.is_new = False
         if not size.is_leaving:
             if view.workers == workers:
@@ -315,7 +317,7 @@ class Actuator:
             if workers == size.requested and now_s < size.requested_at_s + REPEAT_SECONDS:
                 return  # The last command may still take effect.
         size.is_leaving |= workers < view.workers
-        released = await self._release(view, workers)
+        released = await self._drain_excess(view, workers)
         why = f" ({view.why})" if view.why else ""
         print(f"{view.pool}: {view.workers} workers, {workers} wanted{why}", flush=True)
         texts = {"pool": view.pool, "workers": str(workers), "released": released}
@@ -323,15 +325,15 @@ class Actuator:
             size.requested, size.requested_at_s = workers, asyncio.get_running_loop().time()
             size.is_leaving = False
 
-    async def _release(self, view: PoolView, keep: int) -> str:
+    async def _drain_excess(self, view: PoolView, keep: int) -> str:
         """Drains all but `keep` workers, and returns the names of all draining workers. A read-only
         key is enough unless the pool shrinks."""
         try:
-            left = await self._client.workers.release(view.pool, keep=keep)
+            draining = await self._client.workers.release(view.pool, keep=keep)
         except NotFound:
             return ""  # The pool has no workers.
         except AccessDenied:
             if keep < view.workers:
                 raise
             return ""
-        return ",".join(each.name for each in left)
+        return ",".join(each.name for each in draining)

@@ -104,10 +104,10 @@ async def run_split(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cells split`."""
     from ...errors import QuorateError
 
-    given = [args.into, args.tenants, args.members]
-    if any(given) and (args.cancel or not all(given)):
+    split_flags = [args.into, args.tenants, args.members]
+    if any(split_flags) and (args.cancel or not all(split_flags)):
         raise UsageError("Give --into, --tenants and --members together, or give --cancel alone.")
-    if not any(given) and not args.cancel:
+    if not any(split_flags) and not args.cancel:
         return item(await client.cells.split_status(args.name))
     if args.cancel:
         into = (await client.cells.split_status(args.name)).into
@@ -115,7 +115,9 @@ async def run_split(client: Client, args: Namespace) -> Shown:
         await _await_split(client, args, into)
         text = "The split was cancelled. Stop the new nodes, and delete their data folders."
         return done(text, {"cell": args.name, "into": into, "stage": "cancelled"})
-    tenants, members = ([*filter(None, map(str.strip, each.split(",")))] for each in given[1:])
+    tenants, members = (
+        [*filter(None, map(str.strip, each.split(",")))] for each in split_flags[1:]
+    )
     await client.cells.split(args.name, into=args.into, tenants=tenants, members=members)
     if (split := await _await_split(client, args, args.into)) is None:
         raise QuorateError(f"The split was cancelled. The tenants still live in {args.name}.")
@@ -133,24 +135,24 @@ async def _await_split(client: Client, args: Namespace, into: str) -> SplitView 
 
     from ...errors import NotFound, QuorateError, Unavailable
 
-    give_up_at, shown = time.monotonic() + args.timeout, ""
-    while time.monotonic() < give_up_at:
+    deadline, last_message = time.monotonic() + args.timeout, ""
+    while time.monotonic() < deadline:
         try:
             split = await client.cells.split_status(args.name)
         except NotFound:
             return None
         except Unavailable as error:
-            news = str(error)
+            message = str(error)
         else:
             if split.into != into or split.stage == "done":
                 return split if split.into == into else None
-            news = split.waits_for or shown
-        if news != shown and not wants_json(args):
-            print(news, file=sys.stderr, flush=True)
-        shown = news
+            message = split.waits_for or last_message
+        if message != last_message and not wants_json(args):
+            print(message, file=sys.stderr, flush=True)
+        last_message = message
         await asyncio.sleep(POLL_SECONDS)
     raise QuorateError(
-        f"The split has not ended after {args.timeout:g} s, and continues. {shown} "
+        f"The split has not ended after {args.timeout:g} s, and continues. {last_message} "
         f"`quorate cells split {args.name}` shows its progress."
     )
 

@@ -53,7 +53,7 @@ def add(verbs: Commands) -> None:
     )
     replace.add_argument("old", help="the member to remove, whether or not it is running")
     replace.add_argument("new", help="the node to add; start it with --join")
-    for parser, what in (
+    for parser, help_text in (
         (add, "how long the node may take to catch up"),
         (remove, "give up if copying the node's finished jobs to the others stalls for this long"),
         (
@@ -68,7 +68,7 @@ def add(verbs: Commands) -> None:
             scope="members",
             type=seconds,
             default=60.0,
-            help=f"{what}, e.g. 90 or 5m (default: 60)",
+            help=f"{help_text}, e.g. 90 or 5m (default: 60)",
         )
     for parser in (remove, replace):
         option(
@@ -81,9 +81,11 @@ def add(verbs: Commands) -> None:
     standby_region.add(verbs)
     _add_upgrade(verbs)
     backup.taking(ask(verbs, "backup", backup.run_take, "take a backup of the running cluster"))
-    busy = ask(verbs, "overload", run_overload, "show or set the leader's load shedding stage")
+    overload_parser = ask(
+        verbs, "overload", run_overload, "show or set the leader's load shedding stage"
+    )
     option(
-        busy,
+        overload_parser,
         "--stage",
         scope="overload",
         choices=("auto", "0", "1", "2", "3"),
@@ -134,21 +136,21 @@ def _has_learners(view: Mapping[str, Any]) -> bool:
     return any(member.get("standing") == "learner" for member in view.get("members", ()))
 
 
-def _add_lag(view: dict[str, Any], of_leader: Mapping[str, Any]) -> None:
+def _add_lag(view: dict[str, Any], leader_view: Mapping[str, Any]) -> None:
     """Copies the members' lag and the warnings about learners and standby members from the leader's
     status into a follower's status. Only the leader has this information."""
-    lags = {member["id"]: member.get("lag_seconds") for member in of_leader["members"]}
+    lags = {member["id"]: member.get("lag_seconds") for member in leader_view["members"]}
     for member in view["members"]:
         member["lag_seconds"] = lags.get(member["id"])
-    about = ("the standby member ", "the learner ")
-    view["warnings"] += [text for text in of_leader["warnings"] if text.startswith(about)]
+    prefixes = ("the standby member ", "the learner ")
+    view["warnings"] += [text for text in leader_view["warnings"] if text.startswith(prefixes)]
 
 
 def _print_status(view: Mapping[str, Any], args: Namespace) -> None:
     tables = {name: value for name, value in view.items() if _is_table(value)}
-    inner = {name: value for name, value in view.items() if isinstance(value, Mapping)}
-    print_item(args, {k: v for k, v in view.items() if k not in tables and k not in inner})
-    for name, values in inner.items():
+    sections = {name: value for name, value in view.items() if isinstance(value, Mapping)}
+    print_item(args, {k: v for k, v in view.items() if k not in tables and k not in sections})
+    for name, values in sections.items():
         print(f"\n{name}:")
         print_item(args, values)
     for name, items in tables.items():
@@ -162,9 +164,11 @@ def _is_table(value: Any) -> bool:
 
 async def run_members(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster members`."""
-    found = await client.transport.json("GET", "/v1/cluster/members")
-    more = [n for n in ("region", "lag_seconds") if any(m.get(n) for m in found["members"])]
-    return rows(found["members"], (*MEMBER_COLUMNS, *more))
+    response = await client.transport.json("GET", "/v1/cluster/members")
+    extra_columns = [
+        n for n in ("region", "lag_seconds") if any(m.get(n) for m in response["members"])
+    ]
+    return rows(response["members"], (*MEMBER_COLUMNS, *extra_columns))
 
 
 async def run_add(client: Client, args: Namespace) -> Shown:
@@ -175,16 +179,16 @@ async def run_add(client: Client, args: Namespace) -> Shown:
     except Conflict as error:
         if error.code != "already_member":
             raise
-        known = next((m for m in await client.members.list() if m.id == args.id), None)
-        standing = known.standing if known is not None else standing
+        existing = next((m for m in await client.members.list() if m.id == args.id), None)
+        standing = existing.standing if existing is not None else standing
         if standing == "learner" and not args.learner:
             raise Conflict(
                 f"{args.id} is a learner, and the leader's release cannot promote learners: "
                 "upgrade the leader"
             ) from None
     if not args.learner:
-        found = await client.members.wait_voting(args.id, args.timeout, on_silence=complain)
-        standing = found.standing
+        member = await client.members.wait_voting(args.id, args.timeout, on_silence=complain)
+        standing = member.standing
     text = "joining as a voter" if standing == "joining" else f"a {standing}"
     return done(f"{args.id} is {text}", {"id": args.id, "standing": standing})
 
@@ -192,7 +196,7 @@ async def run_add(client: Client, args: Namespace) -> Shown:
 async def run_remove(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster remove`."""
     removal = client.members.remove(args.id, timeout=args.timeout, on_risk=HistoryCopyProgress())
-    await _or_by_force(args, client, args.id, removal)
+    await _remove_or_force(args, client, args.id, removal)
     return done(f"removed {args.id}", {"id": args.id, "removed": True})
 
 
@@ -201,11 +205,11 @@ async def run_replace(client: Client, args: Namespace) -> Shown:
     removal = client.members.replace(
         args.old, args.new, args.timeout, on_risk=HistoryCopyProgress(), on_silence=complain
     )
-    await _or_by_force(args, client, args.old, removal)
+    await _remove_or_force(args, client, args.old, removal)
     return done(f"{args.new} replaces {args.old}", {"added": args.new, "removed": args.old})
 
 
-async def _or_by_force(
+async def _remove_or_force(
     args: Namespace, client: Client, member_id: str, removal: Awaitable[object]
 ) -> None:
     """Awaits the removal of a member. If the removal is refused because finished jobs would be
@@ -237,11 +241,11 @@ class HistoryCopyProgress:
 
 async def run_transfer(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster transfer`."""
-    answer = await client.transfer_leadership(args.to)
-    leader = answer.get("leader") or answer.get("leader_id")
+    response = await client.transfer_leadership(args.to)
+    leader = response.get("leader") or response.get("leader_id")
     if isinstance(leader, Mapping):
         leader = leader.get("id") or leader.get("http")
-    return done(f"leader is {leader}" if leader else "leadership handed over", answer)
+    return done(f"leader is {leader}" if leader else "leadership handed over", response)
 
 
 async def run_overload(client: Client, args: Namespace) -> Shown:
@@ -280,13 +284,13 @@ async def _correct_clock(client: Client, args: Namespace) -> Shown:
 
     def show(args: Namespace) -> None:
         if not wants_json(args):
-            print(_correction(view))
+            print(_correction_text(view))
         print_item(args, plain(view))
 
     return show
 
 
-def _correction(view: ClockCorrectionView) -> str:
+def _correction_text(view: ClockCorrectionView) -> str:
     if view.corrected:
         return f"time was set back by {view.ahead_seconds:.0f} s"
     if view.dry_run and view.ahead_seconds:
@@ -321,14 +325,14 @@ def _add_upgrade(verbs: Commands) -> None:
 
 async def run_upgrade(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster upgrade`, the irreversible last step of an upgrade."""
-    answer = await client.upgrade(args.to, dry_run=args.dry_run)
-    return done(_upgrade_summary(answer), answer)
+    response = await client.upgrade(args.to, dry_run=args.dry_run)
+    return done(_upgrade_summary(response), response)
 
 
-def _upgrade_summary(answer: dict[str, Any]) -> str:
-    before, level = answer["before"], answer["level"]
+def _upgrade_summary(response: dict[str, Any]) -> str:
+    before, level = response["before"], response["level"]
     if before == level:
         return f"the cluster is at feature level {level} already"
-    if answer["dry_run"]:
+    if response["dry_run"]:
         return f"the cluster can be raised from feature level {before} to {level}"
     return f"raised from feature level {before} to {level}"

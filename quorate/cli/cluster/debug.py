@@ -22,9 +22,9 @@ def run_bundle(args: argparse.Namespace) -> int:
     path = args.file or time.strftime("quorate-debug-%Y%m%d-%H%M%S.tar.gz", time.gmtime())
     manifest = with_client(args, lambda client: client.debug.save(path))
     nodes = manifest["nodes"]
-    silent = [node["url"] for node in nodes if not node["answered"]]
-    text = f"{path}: {len(nodes) - len(silent)} of {len(nodes)} nodes"
-    if silent:
-        text += f"; no answer from {', '.join(silent)}"
+    unresponsive = [node["url"] for node in nodes if not node["answered"]]
+    text = f"{path}: {len(nodes) - len(unresponsive)} of {len(nodes)} nodes"
+    if unresponsive:
+        text += f"; no answer from {', '.join(unresponsive)}"
     print_done(args, text, {"to": path, **manifest})
-    return 1 if len(silent) == len(nodes) else 0
+    return 1 if len(unresponsive) == len(nodes) else 0

@@ -61,14 +61,14 @@ def run(args: argparse.Namespace) -> int:
     """Runs `quorate report`."""
     import msgspec
 
-    asked = {"span": args.span, "order": args.order or ("cost" if args.cost else "jobs")}
+    params = {"span": args.span, "order": args.order or ("cost" if args.cost else "jobs")}
     if args.csv:
-        text = with_client(args, lambda client: client.reports.csv(args.by, **asked))
+        text = with_client(args, lambda client: client.reports.csv(args.by, **params))
         print_csv(text)
         return 0
-    asked["limit"] = args.limit
-    found = with_client(args, lambda client: client.reports.whole(args.by, **asked))
-    rows = msgspec.to_builtins(found.items)
+    params["limit"] = args.limit
+    report = with_client(args, lambda client: client.reports.whole(args.by, **params))
+    rows = msgspec.to_builtins(report.items)
     if not args.cost or wants_json(args):
         print_rows(args, rows, COLUMNS)
         return 0
@@ -76,8 +76,10 @@ def run(args: argparse.Namespace) -> int:
     if not priced:
         complain("no job that ended has a cost: start workers with --price 0.12/h")
         return 0
-    shown = ({**row, **{to: money(row[name]) for to, name in MONEY.items()}} for row in priced)
-    print_rows(args, shown, ("name", "priced", *MONEY))
-    for note in found.notes:
+    cost_rows = (
+        {**row, **{column: money(row[name]) for column, name in MONEY.items()}} for row in priced
+    )
+    print_rows(args, cost_rows, ("name", "priced", *MONEY))
+    for note in report.notes:
         print(f"Note: {note}.")
     return 0

@@ -26,10 +26,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     description = (
         "autoscale: keep running, and call a command whenever a pool needs more or fewer workers"
     )
-    work = leaf(verbs, "run", run_actuator, description)
-    _add_target(work)
+    run_parser = leaf(verbs, "run", run_actuator, description)
+    _add_target(run_parser)
     option(
-        work,
+        run_parser,
         "--command",
         scope="scaling",
         required=True,
@@ -40,7 +40,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         ),
     )
     option(
-        work,
+        run_parser,
         "--pool",
         scope="scaling",
         action="append",
@@ -58,7 +58,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         ),
         ("--every", seconds, EVERY_SECONDS, "the polling interval (default: 5s)"),
     ):
-        option(work, flag, scope="scaling", type=kind, default=default, help=text)
+        option(run_parser, flag, scope="scaling", type=kind, default=default, help=text)
 
 
 def _add_target(parser: argparse.ArgumentParser) -> None:
@@ -76,10 +76,10 @@ def _add_target(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Runs `quorate scaling`."""
-    asked = {"target_seconds": args.target, "worker_slots": args.worker_slots}
-    asked |= {"minimum": args.min_at or (), "timezone": args.timezone}
-    found = with_client(args, lambda client: client.scaling.get(**asked))
-    print_rows(args, plain(found), COLUMNS)
+    params = {"target_seconds": args.target, "worker_slots": args.worker_slots}
+    params |= {"minimum": args.min_at or (), "timezone": args.timezone}
+    pools = with_client(args, lambda client: client.scaling.get(**params))
+    print_rows(args, plain(pools), COLUMNS)
     return 0
 
 
@@ -98,7 +98,7 @@ def run_actuator(args: argparse.Namespace) -> int:
             "the autoscaler's --step must not be negative, and its polling interval --every must "
             "not be 0"
         )
-    words = Command(args.command)
+    resize_command = Command(args.command)
     try:
         minimums = parse_minimums(args.min_at or (), args.timezone)
     except ValueError as error:
@@ -109,14 +109,14 @@ def run_actuator(args: argparse.Namespace) -> int:
 
     async def work(client: Client) -> None:
         actuator = Actuator(
-            client, words, bounds, args.pool or (),
+            client, resize_command, bounds, args.pool or (),
             target_seconds=args.target, worker_slots=args.worker_slots, every_seconds=args.every,
         )  # fmt: skip
-        running = asyncio.ensure_future(actuator.run())
+        actuator_task = asyncio.ensure_future(actuator.run())
         with suppress(NotImplementedError):  # Windows
-            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, running.cancel)
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, actuator_task.cancel)
         with suppress(asyncio.CancelledError):
-            await running
+            await actuator_task
 
     with_client(args, work)
     return 0

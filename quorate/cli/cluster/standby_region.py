@@ -43,13 +43,13 @@ WORKFLOW_ACTIONS = {
 
 def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
-    planned = ask(
+    switchover = ask(
         verbs, "switchover", run_switchover, "move the cluster to its standby region, without loss"
     )
-    forced = ask(
+    failover = ask(
         verbs, "failover", run_failover, "make the standby the primary, because the primary is lost"
     )
-    for parser in (planned, forced):
+    for parser in (switchover, failover):
         parser.add_argument(
             "--to",
             required=True,
@@ -57,8 +57,8 @@ def add(verbs: Commands) -> None:
             help="the standby region that becomes the primary",
         )
     text = "how long to wait; the cluster continues the switchover afterwards (default: 60)"
-    option(planned, "--timeout", scope="switchover", type=seconds, default=60.0, help=text)
-    forced.add_argument(
+    option(switchover, "--timeout", scope="switchover", type=seconds, default=60.0, help=text)
+    failover.add_argument(
         "--force",
         action="store_true",
         help="fail over even if the region is not the designated successor or lacks encryption "
@@ -118,15 +118,15 @@ async def run_switchover(client: Client, args: Namespace) -> Shown:
 
 async def run_failover(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster failover`."""
-    found = await client.fail_over(args.to, force=args.force)
-    failover = found["failover"]
+    response = await client.fail_over(args.to, force=args.force)
+    failover = response["failover"]
     lines = [
         f"{args.to} is the primary region of generation {failover['generation']}, with the voters "
         f"{', '.join(failover['voters'])}.",
         f"It has the log up to entry {failover['last_index']}, and last heard the old primary "
-        f"{found['silent_seconds']:.1f} s ago.",
-        f"Writes that the old primary acknowledged after {found['replicated_until']} may be lost, "
-        "and jobs that it finished after that time may run again.",
+        f"{response['silent_seconds']:.1f} s ago.",
+        f"Writes that the old primary acknowledged after {response['replicated_until']} may be "
+        "lost, and jobs that it finished after that time may run again.",
         "To recover them, run `quorate cluster lost --data FOLDER` on the old nodes' data folders.",
     ]
     lines += [
@@ -134,18 +134,18 @@ async def run_failover(client: Client, args: Namespace) -> Shown:
         "exits with code 70, it has writes that the failover gave up: keep its data folder for "
         "`quorate cluster lost`, remove it from the cluster, start it with an empty folder and "
         f"--join, and run `quorate cluster add {node_id}`."
-        for node_id in found["absent_voters"]
+        for node_id in response["absent_voters"]
     ]
-    if found.get("awaits_cells"):
+    if response.get("awaits_cells"):
         lines.append(
             "This cluster is a cell, and serves no tenant until it has compared its directory: "
             "home waits for all other cells, and any other cell waits for home. Fail over the "
             "other cells of the lost region too, and check `quorate cells list`. If a cell stays "
             "down, run `quorate cells confirm` against a node of each cell that waits."
         )
-    if found["lease_lifted"]:
+    if response["lease_lifted"]:
         lines.append("The lease is off. Set it again when the cluster has a new standby.")
-    return done("\n".join(lines), found)
+    return done("\n".join(lines), response)
 
 
 async def run_lease(client: Client, args: Namespace) -> Shown:
@@ -162,8 +162,8 @@ async def run_lease(client: Client, args: Namespace) -> Shown:
         raise Unavailable(
             "the cluster has no leader at the moment, so the standby lease is unchanged"
         )
-    async with client_of(client, max(leaders)[1]) as single:
-        view = await single.transport.json("POST", "/v1/cluster/lease", {"seconds": period})
+    async with client_of(client, max(leaders)[1]) as leader_client:
+        view = await leader_client.transport.json("POST", "/v1/cluster/lease", {"seconds": period})
     text = f"the primary stops if the standby falls {period:g} s behind"
     return done(text if period else "the lease is off", view)
 
@@ -188,36 +188,40 @@ def run_lost(args: Namespace) -> int:
             arguments += with_client(args, _failover_arguments)
     with OwnFolder("quorate-lost-") as scratch:
         export = Path(args.export or scratch / "jobs.ndjson")
-        flows = Path(args.export_workflows or scratch / "workflows.ndjson")
-        arguments += ["--export", str(export), "--export-workflows", str(flows)]
+        workflows_file = Path(args.export_workflows or scratch / "workflows.ndjson")
+        arguments += ["--export", str(export), "--export-workflows", str(workflows_file)]
         # Unlike the analyses of the log, a recovery does not run at a low priority.
         command = command_of("cluster.jobs_lost_in_failover", *arguments)
-        ended = subprocess.run(command, stdout=subprocess.PIPE, check=False)
-        if ended.returncode:
-            return ended.returncode
-        found = json.loads(ended.stdout)
-        refused: list[str] = []
+        process = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+        if process.returncode:
+            return process.returncode
+        losses = json.loads(process.stdout)
+        problems: list[str] = []
         if args.resubmit:
-            exported = [job for job in found["jobs"] if job["action"] == "exported"]
-            refused = with_client(args, lambda client: _resubmit(client, export, exported))
-            if wanted := [flow for flow in found["workflows"] if flow["action"] == "exported"]:
-                refused += with_client(args, lambda c: _resubmit_workflows(c, flows, wanted))
-    if not wants_json(args) and found["jobs"]:
-        print_records(found["jobs"])
-    print_done(args, _losses_text(found, args), found)
-    if not found["complete"]:
-        refused.append(
-            f"the list is incomplete, because {found['folder']} has no log before entry "
-            f"{found['replayed_from']}: try the folder of another node"
+            exported = [job for job in losses["jobs"] if job["action"] == "exported"]
+            problems = with_client(args, lambda client: _resubmit(client, export, exported))
+            if exported_workflows := [
+                flow for flow in losses["workflows"] if flow["action"] == "exported"
+            ]:
+                problems += with_client(
+                    args, lambda c: _resubmit_workflows(c, workflows_file, exported_workflows)
+                )
+    if not wants_json(args) and losses["jobs"]:
+        print_records(losses["jobs"])
+    print_done(args, _losses_text(losses, args), losses)
+    if not losses["complete"]:
+        problems.append(
+            f"the list is incomplete, because {losses['folder']} has no log before entry "
+            f"{losses['replayed_from']}: try the folder of another node"
         )
-    if others := found["other_generations"]:
-        refused.append(
-            f"{', '.join(others)} belong to another generation than {found['folder']}, and were "
-            "not replayed: run the command again with only those folders"
+    if other_folders := losses["other_generations"]:
+        problems.append(
+            f"{', '.join(other_folders)} belong to another generation than {losses['folder']}, and "
+            "were not replayed: run the command again with only those folders"
         )
-    for text in refused:
+    for text in problems:
         complain(text)
-    return 1 if refused else 0
+    return 1 if problems else 0
 
 
 async def _failover_arguments(client: Client) -> list[str]:
@@ -226,11 +230,11 @@ async def _failover_arguments(client: Client) -> list[str]:
 
     newest = max((await node_views(client)).values(), key=lambda view: view.get("generation", 0))
     regions = newest.get("regions") or {}
-    foundings = [
+    failovers = [
         [each["term"], each["voters"], each["committed_index"], each["last_index"], each["tail"]]
         for each in regions.get("failovers", ())
     ]
-    return ["--foundings", json.dumps(foundings), "--incarnation", regions.get("incarnation") or ""]
+    return ["--foundings", json.dumps(failovers), "--incarnation", regions.get("incarnation") or ""]
 
 
 async def _resubmit(client: Client, export: Path, jobs: list[View]) -> list[str]:
@@ -238,14 +242,14 @@ async def _resubmit(client: Client, export: Path, jobs: list[View]) -> list[str]
     import asyncio
 
     lines = (await asyncio.to_thread(export.read_bytes)).splitlines()
-    refused, start = [], 0
+    refusals, start = [], 0
     while start < len(lines):
         end, size = start + 1, len(lines[start])
         while end < min(len(lines), start + RESUBMITTED_JOBS_MAX) and size < RESUBMITTED_BYTES_MAX:
             end, size = end + 1, size + len(lines[end])
-        refused += await _submit_batch(client, lines[start:end], jobs[start:end])
+        refusals += await _submit_batch(client, lines[start:end], jobs[start:end])
         start = end
-    return refused
+    return refusals
 
 
 async def _resubmit_workflows(client: Client, export: Path, flows: list[View]) -> list[str]:
@@ -254,7 +258,7 @@ async def _resubmit_workflows(client: Client, export: Path, flows: list[View]) -
 
     from ...wire.parsing import secret_references_in_requests as markers
 
-    lines, refused = (await asyncio.to_thread(export.read_bytes)).splitlines(), []
+    lines, refusals = (await asyncio.to_thread(export.read_bytes)).splitlines(), []
     for flow, line in zip(flows, lines, strict=True):
         try:
             response = await client.transport.request(
@@ -265,8 +269,8 @@ async def _resubmit_workflows(client: Client, export: Path, flows: list[View]) -
             if isinstance(error, Unavailable) or error.status == 401:
                 raise
             flow["new_workflow_id"] = None
-            refused.append(f"workflow {flow['workflow_id']} was not submitted again: {error}")
-    return refused
+            refusals.append(f"workflow {flow['workflow_id']} was not submitted again: {error}")
+    return refusals
 
 
 async def _submit_batch(client: Client, lines: list[bytes], jobs: list[View]) -> list[str]:
@@ -286,13 +290,17 @@ async def _submit_batch(client: Client, lines: list[bytes], jobs: list[View]) ->
         if isinstance(error, Unavailable) or error.status == 401:
             raise
         if half := len(lines) // 2:
-            first = await _submit_batch(client, lines[:half], jobs[:half])
-            return first + await _submit_batch(client, lines[half:], jobs[half:])
-        only = {"index": 0, "detail": error.message, "pointer": getattr(error, "pointer", None)}
-        batch = {"ids": [None], "errors": [only]}
+            first_refusals = await _submit_batch(client, lines[:half], jobs[:half])
+            return first_refusals + await _submit_batch(client, lines[half:], jobs[half:])
+        batch_error = {
+            "index": 0,
+            "detail": error.message,
+            "pointer": getattr(error, "pointer", None),
+        }
+        batch = {"ids": [None], "errors": [batch_error]}
     for job, new_id in zip(jobs, batch["ids"], strict=True):
         job["new_job_id"] = new_id
-    refused = []
+    refusals = []
     for problem in batch["errors"]:
         job = jobs[problem["index"]]
         request = msgspec.json.decode(lines[problem["index"]], type=dict[str, msgspec.Raw])
@@ -300,30 +308,34 @@ async def _submit_batch(client: Client, lines: list[bytes], jobs: list[View]) ->
             del request[
                 "run_at"
             ]  # By the cluster's clock, the job has become due since the export.
-            refused += await _submit_batch(client, [msgspec.json.encode(request)], [job])
+            refusals += await _submit_batch(client, [msgspec.json.encode(request)], [job])
         else:
-            refused.append(f"job {job['job_id']} was not submitted again: {problem['detail']}")
-    return refused
+            refusals.append(f"job {job['job_id']} was not submitted again: {problem['detail']}")
+    return refusals
 
 
-def _losses_text(found: View, args: Namespace) -> str:
-    if not found["entries"]:
-        return f"{found['folder']} has no write that the failover lost."
-    counts = Counter(job["action"] for job in found["jobs"])
-    lines = [f"The failover lost {found['entries']} log entries, {found['from']} to {found['to']}."]
+def _losses_text(losses: View, args: Namespace) -> str:
+    if not losses["entries"]:
+        return f"{losses['folder']} has no write that the failover lost."
+    counts = Counter(job["action"] for job in losses["jobs"])
+    lines = [
+        f"The failover lost {losses['entries']} log entries, {losses['from']} to {losses['to']}."
+    ]
     lines += [f"{counts[name]} jobs {text}." for name, text in ACTIONS.items() if counts[name]]
     lines += [
         f"The workflow {flow['workflow_id']} ({flow['name']!r}, submitted {flow['created_at']}, "
         f"last status {flow['status']}) {WORKFLOW_ACTIONS[flow['action']]}."
-        for flow in found["workflows"]
+        for flow in losses["workflows"]
     ]
-    if others := found["other_changes"]:
-        named = ", ".join(f"{name} ({count})" for name, count in sorted(others.items()))
-        lines.append(f"These other changes are lost, and are not exported: {named}.")
+    if other_changes := losses["other_changes"]:
+        changes_text = ", ".join(
+            f"{name} ({count})" for name, count in sorted(other_changes.items())
+        )
+        lines.append(f"These other changes are lost, and are not exported: {changes_text}.")
     if args.resubmit:
-        submitted = sum(bool(job.get("new_job_id")) for job in found["jobs"])
-        flows = sum(bool(flow.get("new_workflow_id")) for flow in found["workflows"])
-        lines.append(f"{submitted} jobs and {flows} workflows were submitted again.")
-    elif any(each["action"] == "exported" for each in (*found["jobs"], *found["workflows"])):
+        submitted = sum(bool(job.get("new_job_id")) for job in losses["jobs"])
+        workflow_count = sum(bool(flow.get("new_workflow_id")) for flow in losses["workflows"])
+        lines.append(f"{submitted} jobs and {workflow_count} workflows were submitted again.")
+    elif any(each["action"] == "exported" for each in (*losses["jobs"], *losses["workflows"])):
         lines.append("Nothing was submitted. Repeat the command with --resubmit to do that.")
     return "\n".join(lines)

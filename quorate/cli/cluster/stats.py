@@ -22,8 +22,8 @@ def run(args: argparse.Namespace) -> int:
         return 0
     by_status = view.get("jobs_by_status") or {}
     queues = view.get("queues") or {}
-    rest = {k: v for k, v in view.items() if not isinstance(v, Mapping)}
-    print_item(args, {**rest, **{f"jobs {name}": count for name, count in by_status.items()}})
+    scalars = {k: v for k, v in view.items() if not isinstance(v, Mapping)}
+    print_item(args, {**scalars, **{f"jobs {name}": count for name, count in by_status.items()}})
     if queues:
         print()
         print_records([{"queue": name, **counts} for name, counts in queues.items()])

@@ -28,15 +28,17 @@ def add(verbs: Commands) -> None:
     ask(verbs, "releases", run_releases, "count workers and waiting jobs by release")
     drain = ask(verbs, "drain", run_drain, "let a worker finish its running jobs and exit")
     drain.add_argument("id", nargs="?")
-    leave = ask(verbs, "release", run_release, "drain some workers of a pool, to scale it down")
-    leave.add_argument("pool", help="the pool's name, as `quorate scaling` shows it")
-    many = leave.add_mutually_exclusive_group()
-    many.add_argument(
+    release_parser = ask(
+        verbs, "release", run_release, "drain some workers of a pool, to scale it down"
+    )
+    release_parser.add_argument("pool", help="the pool's name, as `quorate scaling` shows it")
+    amount_group = release_parser.add_mutually_exclusive_group()
+    amount_group.add_argument(
         "--count",
         type=int,
         help="how many workers to drain, starting with those that lose the least work (default: 1)",
     )
-    many.add_argument(
+    amount_group.add_argument(
         "--keep",
         type=int,
         help=(
@@ -44,8 +46,8 @@ def add(verbs: Commands) -> None:
             "already draining"
         ),
     )
-    release = "instead of an id: drain all workers of this release, once no job waits for it"
-    drain.add_argument("--release", help=release)
+    release_help = "instead of an id: drain all workers of this release, once no job waits for it"
+    drain.add_argument("--release", help=release_help)
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
@@ -111,8 +113,8 @@ async def run_drain(client: Client, args: Namespace) -> Shown:
         return done(
             f"draining {counted(count, 'worker')} of release {args.release}", {"count": count}
         )
-    answer = await client.transport.json("POST", path_of("workers", args.id, "drain"))
-    return done(f"worker {args.id} is draining", answer or {"worker_id": args.id})
+    response = await client.transport.json("POST", path_of("workers", args.id, "drain"))
+    return done(f"worker {args.id} is draining", response or {"worker_id": args.id})
 
 
 async def _drain_release(client: Client, release: str) -> int:

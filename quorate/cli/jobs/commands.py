@@ -96,8 +96,8 @@ def add(verbs: Commands) -> None:
     cancel = leaf(verbs, "cancel", run_cancel, "cancel jobs, and stop them if they are running")
     retry = leaf(verbs, "retry", run_retry, "run failed jobs again")
     logs = leaf(verbs, "logs", run_logs, "print the stored log of each attempt")
-    live = "stream new lines until the job ends"
-    option(logs, "--follow", scope="logs", action="store_true", help=live, short="-f")
+    follow_help = "stream new lines until the job ends"
+    option(logs, "--follow", scope="logs", action="store_true", help=follow_help, short="-f")
     timeline = ask(verbs, "timeline", run_timeline, "list the events of a job")
     why = leaf(
         verbs, "why", run_why, "explain what a job is waiting for, or why it ran when it did"
@@ -113,10 +113,10 @@ def add(verbs: Commands) -> None:
         )
         parser.add_argument("--dry-run", action="store_true", help="only count the matching jobs")
     yes_option(cancel)
-    from_step = (
+    from_step_help = (
         "rerun from this step, and keep the steps that ended before it began; see `jobs steps`"
     )
-    retry.add_argument("--from", dest="from_step", metavar="STEP", help=from_step)
+    retry.add_argument("--from", dest="from_step", metavar="STEP", help=from_step_help)
     retry.add_argument(
         "--release", help="with job ids: retry on workers of this release (default: any release)"
     )
@@ -171,16 +171,19 @@ def run_change(args: argparse.Namespace) -> int:
 
 def run_why(args: argparse.Namespace) -> int:
     """Runs `quorate jobs why`."""
-    found = _get(args, path_of("jobs", args.id, "why"))
+    explanation = _get(args, path_of("jobs", args.id, "why"))
     if wants_json(args):
-        print_item(args, found)
+        print_item(args, explanation)
         return 0
-    print(f"job {found['job_id']} is {found['status']}: {' '.join(found['explanation'].split())}")
+    print(
+        f"job {explanation['job_id']} is {explanation['status']}: "
+        f"{' '.join(explanation['explanation'].split())}"
+    )
     advice = {"yours": "you can change this", "operator": "an operator must change it"}
-    for each in found["obstacles"]:
+    for each in explanation["obstacles"]:
         if each["class"] in advice:
             print(f"  {each['gate']}: {advice[each['class']]}")
-    estimate = found["estimated_start"]
+    estimate = explanation["estimated_start"]
     if estimate:
         print(f"  estimated start: about {estimate['p50']}, probably before {estimate['p90']}")
     return 0
@@ -204,11 +207,11 @@ async def run_show(client: Client, args: Namespace) -> Shown:
         job["output"] = await whole_output(client, job["output"])
     if (cost := job.get("cost")) and not wants_json(args):
         job["cost"] = f"{money(cost['micros'])}, of which {money(cost['waste_micros'])} wasted"
-        job["used"] = [_used(each) for each in cost["used"]]
+        job["used"] = [_usage_text(each) for each in cost["used"]]
     return item(job)
 
 
-def _used(attempt: Mapping[str, Any]) -> str:
+def _usage_text(attempt: Mapping[str, Any]) -> str:
     text = f"attempt {attempt['attempt']}: {attempt['cpu_seconds']:.3f} s of CPU time"
     memory = attempt["memory_bytes"]
     return text if memory is None else f"{text} and {memory / 1e6:.1f} MB"
@@ -250,47 +253,47 @@ async def _follow(args: argparse.Namespace, client: Client) -> int:
 
 async def run_timeline(client: Client, args: Namespace) -> Shown:
     """Runs `quorate jobs timeline`."""
-    found = await client.transport.json("GET", path_of("jobs", args.id, "timeline"))
-    return rows(found["events"], ("at", "event", "attempt", "worker_id", "detail"))
+    timeline = await client.transport.json("GET", path_of("jobs", args.id, "timeline"))
+    return rows(timeline["events"], ("at", "event", "attempt", "worker_id", "detail"))
 
 
-async def _act_on_all(
+async def _cancel_or_retry_matching(
     client: Client,
     verb: str,
-    chosen: dict[str, Any],
+    base_body: dict[str, Any],
     result: dict[str, Any],
     report_progress: Callable[[int], None],
 ) -> None:
     """Cancels or retries all matching jobs, up to ten thousand per request. Records the count and
     the undo id in `result`."""
-    more = True
-    while more:
-        body = chosen | ({"undo": result["undo"]} if "undo" in result else {})
+    has_more = True
+    while has_more:
+        body = base_body | ({"undo": result["undo"]} if "undo" in result else {})
         path = f"/v1/jobs/{verb}"  # Not retried: a retry would not count jobs already changed.
-        answer = await client.transport.json(
+        response = await client.transport.json(
             "POST", path, body, replayable=False, answer_seconds=60.0
         )
-        refused = [item for item in answer["items"] if not item["ok"]]
-        done = len(answer["items"]) - len(refused)
+        refused = [item for item in response["items"] if not item["ok"]]
+        done = len(response["items"]) - len(refused)
         result["count"] += done
-        if answer.get("undo"):
-            result.setdefault("undo", answer["undo"])
+        if response.get("undo"):
+            result.setdefault("undo", response["undo"])
         report_progress(result["count"])
         # A job whose cancellation was refused no longer matches the filter. A dead letter whose
         # retry was refused would match again.
-        more = answer["more"] and (done > 0 or verb == "cancel")
-        if answer["more"] and not more:
+        has_more = response["more"] and (done > 0 or verb == "cancel")
+        if response["more"] and not has_more:
             complain(
                 f"stopped before the remaining jobs, because all {len(refused)} jobs of a "
                 f"batch were refused: {refused[0]['detail']}"
             )
-        elif verb == "retry" and not more:
+        elif verb == "retry" and not has_more:
             saved_steps.explain_refusals(refused)
 
 
 def run_cancel(args: argparse.Namespace) -> int:
     """Runs `quorate jobs cancel`."""
-    return _act(args, "cancel", "cancelled")
+    return _cancel_or_retry(args, "cancel", "cancelled")
 
 
 def run_retry(args: argparse.Namespace) -> int:
@@ -301,53 +304,59 @@ def run_retry(args: argparse.Namespace) -> int:
         return saved_steps.retry_from(args, "" if is_filter else args.from_step)
     if args.release is not None and not args.ids:
         raise UsageError("--release works only when you retry jobs by id, not with a filter")
-    return _act(args, "retry", "retried")
+    return _cancel_or_retry(args, "retry", "retried")
 
 
-def _act(args: argparse.Namespace, verb: str, past: str) -> int:
+def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> int:
     """Cancels or retries the jobs with the given ids, or all jobs that match the filter."""
     flags = {name: getattr(args, name.replace("-", "_")) for name in FILTERS[verb]} | notes_of(args)
     # Probably an unset shell variable. Ignoring it would match too many jobs.
     if "" in flags.values():
         empty = next(name for name, value in flags.items() if value == "")
         raise UsageError(f"--{empty} is empty: give a value, or omit the flag")
-    wanted: dict[str, Any] = {name: value for name, value in flags.items() if value is not None}
-    if bool(wanted) == bool(args.ids):
+    job_filter: dict[str, Any] = {name: value for name, value in flags.items() if value is not None}
+    if bool(job_filter) == bool(args.ids):
         filters = ", --".join([*FILTERS[verb], *NOTES])
         raise UsageError(f"give either job ids or a filter: --{filters}")
-    if "schedule" in wanted:
-        wanted["schedule_id"] = wanted.pop("schedule")
-    if "older-than" in wanted:
+    if "schedule" in job_filter:
+        job_filter["schedule_id"] = job_filter.pop("schedule")
+    if "older-than" in job_filter:
         try:
-            wanted["older_than_seconds"] = seconds(wanted.pop("older-than"))
+            job_filter["older_than_seconds"] = seconds(job_filter.pop("older-than"))
         except argparse.ArgumentTypeError as error:
             raise UsageError(f"the value of --older-than is invalid: {error}") from None
-    if args.dry_run or (verb == "cancel" and wanted and is_watched(args)):
-        body: dict[str, Any] = {"filter": wanted} if wanted else {"ids": args.ids}
+    if args.dry_run or (verb == "cancel" and job_filter and is_watched(args)):
+        body: dict[str, Any] = {"filter": job_filter} if job_filter else {"ids": args.ids}
         body |= {"dry_run": True, **saved_steps.failed_steps_of(args)}
-        answer = with_client(args, lambda c: c.transport.json("POST", f"/v1/jobs/{verb}", body))
-        count, more = len(answer["items"]), answer["more"]
-        jobs = f"{'more than ' * more}{counted(count, 'job')}"
+        response = with_client(args, lambda c: c.transport.json("POST", f"/v1/jobs/{verb}", body))
+        count, has_more = len(response["items"]), response["more"]
+        jobs = f"{'more than ' * has_more}{counted(count, 'job')}"
         if args.dry_run or not wait_for_abort(f"{verb} {jobs}"):
             match = "matches" if count == 1 else "match"
-            print_done(args, f"{jobs} {match}; nothing was changed", {"count": count, "more": more})
+            print_done(
+                args, f"{jobs} {match}; nothing was changed", {"count": count, "more": has_more}
+            )
             return 0 if args.dry_run else 1
-    if wanted:
+    if job_filter:
         result: dict[str, Any] = {"count": 0}
         with progress(lambda: undo_hint_after_interrupt(result.get("undo"))) as report_progress:
-            chosen = {"filter": wanted, **saved_steps.failed_steps_of(args)}
+            base_body = {"filter": job_filter, **saved_steps.failed_steps_of(args)}
             with_client(
-                args, lambda client: _act_on_all(client, verb, chosen, result, report_progress)
+                args,
+                lambda client: _cancel_or_retry_matching(
+                    client, verb, base_body, result, report_progress
+                ),
             )
         print_done(
             args,
-            f"{past} {counted(result['count'], 'job')}{bulk_undo_hint(args, result.get('undo'))}",
+            f"{past_tense} "
+            f"{counted(result['count'], 'job')}{bulk_undo_hint(args, result.get('undo'))}",
             result,
         )
         return 0
 
-    asked = release_of(args) if verb == "retry" else None
-    asked = {**(asked or {}), **saved_steps.failed_steps_of(args)} or None
+    retry_fields = release_of(args) if verb == "retry" else None
+    retry_fields = {**(retry_fields or {}), **saved_steps.failed_steps_of(args)} or None
 
     async def act_on_each(client: Client) -> int:
         from ...clients import payloads
@@ -359,13 +368,13 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
 
             async def change() -> Any:
                 nonlocal undo
-                body = None if asked is None else payloads.encode(asked)
-                answer = await transport.request(
+                body = None if retry_fields is None else payloads.encode(retry_fields)
+                response = await transport.request(
                     "POST", f"{path}/{verb}", body, headers={UNDO: undo},
                     replayable=verb == "cancel",
                 )  # fmt: skip
-                undo = answer.headers.get(UNDO, undo)
-                return answer.json()
+                undo = response.headers.get(UNDO, undo)
+                return response.json()
 
             view = await ignore_own_conflict(
                 change(),
@@ -373,7 +382,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
                 lambda job: job["status"] == "cancelled",
             )
             result = view if undo == "0" else view | {"undo": undo}
-            print_done(args, f"{past} job {view.get('job_id', job_id)}", result)
+            print_done(args, f"{past_tense} job {view.get('job_id', job_id)}", result)
 
         code = await do_each("job", args.ids, act)
         if undo != "0" and not wants_json(args):
@@ -392,8 +401,8 @@ def _add_clone(verbs: Commands) -> None:
         "submit copies of one job or of all matching jobs, e.g. of cancelled ones",
     )
     clone.add_argument("id", nargs="?", help="the job to clone, instead of a filter")
-    from_step = "with an id: reuse the results of the steps before this step"
-    clone.add_argument("--from", dest="from_step", metavar="STEP", help=from_step)
+    from_step_help = "with an id: reuse the results of the steps before this step"
+    clone.add_argument("--from", dest="from_step", metavar="STEP", help=from_step_help)
     for name in CLONE_FILTERS:  # Like `cancel`, these flags have no environment variables.
         clone.add_argument(f"--{name}", help=f"all jobs with this {name}")
     metadata_option(clone, "all jobs with this metadata, e.g. order=42")
@@ -410,20 +419,20 @@ def _add_clone(verbs: Commands) -> None:
 async def run_clone(client: Client, args: Namespace) -> Shown:
     """Runs `quorate jobs clone`."""
     flags = {name: getattr(args, name) for name in CLONE_FILTERS} | notes_of(args)
-    wanted = {name: value for name, value in flags.items() if value is not None}
+    job_filter = {name: value for name, value in flags.items() if value is not None}
     if args.id is not None:
-        if wanted or args.dry_run or args.ended_within is not None:
+        if job_filter or args.dry_run or args.ended_within is not None:
             raise UsageError(
                 "a job id cannot be combined with a filter, --dry-run or --ended-within"
             )
         view = await client.jobs.clone(args.id, from_step=args.from_step)
         return done(f"job {view.job_id} is a clone of job {args.id}", view)
-    if not wanted or "" in wanted.values() or args.from_step is not None:
+    if not job_filter or "" in job_filter.values() or args.from_step is not None:
         raise UsageError(
             "give a job id, or a filter with non-empty values "
             f"(--{', --'.join([*CLONE_FILTERS, *NOTES])}); --from works only with a job id"
         )
-    body: dict[str, Any] = {"filter": wanted, "dry_run": args.dry_run}
+    body: dict[str, Any] = {"filter": job_filter, "dry_run": args.dry_run}
     if args.ended_within is not None:
         now = datetime.now(UTC)  # No job ended before 1970, and a datetime could overflow.
         since = now - timedelta(seconds=min(args.ended_within, now.timestamp() - 1))
@@ -439,6 +448,6 @@ async def _clone_matching(client: Client, body: dict[str, Any]) -> int:
     cloned."""
     count, cursor = 0, ""
     while cursor is not None:
-        answer = await client.transport.json("POST", "/v1/jobs/clone", {**body, "cursor": cursor})
-        count, cursor = count + len(answer["items"]), answer["next_cursor"]
+        response = await client.transport.json("POST", "/v1/jobs/clone", {**body, "cursor": cursor})
+        count, cursor = count + len(response["items"]), response["next_cursor"]
     return count

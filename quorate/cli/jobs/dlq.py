@@ -90,9 +90,9 @@ async def run_show(client: Client, args: Namespace) -> Shown:
 async def run_groups(client: Client, args: Namespace) -> Shown:
     """Runs `quorate dlq groups`."""
     path = f"/v1/dlq/groups?limit={args.limit}"
-    found = await client.transport.json("GET", path)
-    whose = ("tenant",) if any(group.get("tenant") for group in found["items"]) else ()
-    return rows(found["items"], (*whose, *GROUP_COLUMNS))
+    response = await client.transport.json("GET", path)
+    tenant_column = ("tenant",) if any(group.get("tenant") for group in response["items"]) else ()
+    return rows(response["items"], (*tenant_column, *GROUP_COLUMNS))
 
 
 def run_replay(args: argparse.Namespace) -> int:
@@ -107,7 +107,7 @@ def run_purge(args: argparse.Namespace) -> int:
 
 
 def _post(
-    args: argparse.Namespace, verb: str, past: str, changes: Mapping[str, Any] | None = None
+    args: argparse.Namespace, verb: str, past_tense: str, changes: Mapping[str, Any] | None = None
 ) -> int:
     """Sends the replay or purge request, prints the count, and reports the ids that failed."""
     if bool(args.ids) + args.all + (args.group is not None) != 1:
@@ -124,15 +124,16 @@ def _post(
         )
 
     with progress(undo_hint_after_interrupt):
-        answer = with_client(args, post)
-    left = "; there are more, run the command again" if answer["more"] else ""
+        response = with_client(args, post)
+    more_hint = "; there are more, run the command again" if response["more"] else ""
     summary = (
-        f"{past} {counted(answer['count'], 'job')}{left}{bulk_undo_hint(args, answer.get('undo'))}"
+        f"{past_tense} {counted(response['count'], 'job')}{more_hint}"
+        f"{bulk_undo_hint(args, response.get('undo'))}"
     )
-    print_done(args, summary, answer)
+    print_done(args, summary, response)
     if verb == "replay" and not args.ids:
-        explain_refusals(answer["items"])
-    failed = [each for each in answer["items"] if not each["ok"]] if args.ids else []
+        explain_refusals(response["items"])
+    failed = [each for each in response["items"] if not each["ok"]] if args.ids else []
     for each in failed:
         complain(f"job {each['id']}: {each.get('detail') or each.get('code')}")
     return 1 if failed else 0

@@ -25,11 +25,11 @@ def needs_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
             for name, what in LABELS.items()
         ),
     ]
-    release = "run only on workers of this release: an id such as 4f2c, `same` or `any`"
+    release_help = "run only on workers of this release: an id such as 4f2c, `same` or `any`"
     add = partial(option, parser, scope=scope) if scope else parser.add_argument
     for name, metavar, text in flags:
         add(f"--{name}", action="append", metavar=metavar, help=text)
-    add("--release", help=release)
+    add("--release", help=release_help)
 
 
 def needs_of(args: argparse.Namespace) -> dict[str, Any]:

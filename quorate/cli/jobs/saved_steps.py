@@ -49,22 +49,26 @@ def explain_refusals(items: Iterable[Mapping[str, Any]]) -> None:
         if not each["ok"]:
             by_reason.setdefault(each.get("detail") or each["code"], []).append(each["id"])
     for reason, ids in by_reason.items():
-        shown = ", ".join(ids[:NAMES_SHOWN_MAX]) + (", ..." if len(ids) > NAMES_SHOWN_MAX else "")
-        complain(f"the retry was refused for some jobs: {len(ids)} not retried ({shown}): {reason}")
+        ids_text = ", ".join(ids[:NAMES_SHOWN_MAX]) + (
+            ", ..." if len(ids) > NAMES_SHOWN_MAX else ""
+        )
+        complain(
+            f"the retry was refused for some jobs: {len(ids)} not retried ({ids_text}): {reason}"
+        )
 
 
 async def run_steps(client: Client, args: Namespace) -> Shown:
     """Runs `quorate jobs steps`."""
     items = await client.jobs.steps(args.id)
     return lambda args: print_rows(
-        args, plain(items) if wants_json(args) else [*map(_line, items)], COLUMNS
+        args, plain(items) if wants_json(args) else [*map(_step_row, items)], COLUMNS
     )
 
 
-def _line(step: SavedStep) -> dict[str, Any]:
-    is_ahead = step.due_at is not None
+def _step_row(step: SavedStep) -> dict[str, Any]:
+    has_due_time = step.due_at is not None
     at = step.due_at or step.ended_at
-    when = None if at is None else f"{'until ' * is_ahead}{at:%Y-%m-%d %H:%M:%S}Z"
+    when = None if at is None else f"{'until ' * has_due_time}{at:%Y-%m-%d %H:%M:%S}Z"
     return {
         "name": name_text(step.name), "kind": step.kind, "status": step.status, "when": when,
         "took": None if step.status == "waiting" else f"{step.seconds:.3g}s",
@@ -85,17 +89,17 @@ def retry_from(args: Namespace, step: str) -> int:
 
     async def retry(client: Client) -> int:
         async def act(job_id: str) -> None:
-            again = await client.jobs.steps(job_id, from_step=step)
-            names = [*dict.fromkeys(name_text(each.name) for each in again)]
-            more = ", ..." if len(names) > NAMES_SHOWN_MAX else ""
-            listed = f"{', '.join(names[:NAMES_SHOWN_MAX])}{more}"
-            data = {"job_id": job_id, "again": [each.name for each in again]}
+            repeated_steps = await client.jobs.steps(job_id, from_step=step)
+            names = [*dict.fromkeys(name_text(each.name) for each in repeated_steps)]
+            ellipsis = ", ..." if len(names) > NAMES_SHOWN_MAX else ""
+            names_text = f"{', '.join(names[:NAMES_SHOWN_MAX])}{ellipsis}"
+            data = {"job_id": job_id, "again": [each.name for each in repeated_steps]}
             if args.dry_run:
                 await _require_dead(client, job_id)
-                print_done(args, f"job {job_id} would repeat these steps: {listed}", data)
+                print_done(args, f"job {job_id} would repeat these steps: {names_text}", data)
                 return
             await client.jobs.retry(job_id, from_step=step, **(release or {}))
-            print_done(args, f"job {job_id} is retried and repeats these steps: {listed}", data)
+            print_done(args, f"job {job_id} is retried and repeats these steps: {names_text}", data)
 
         return await do_each("job", args.ids, act)
 

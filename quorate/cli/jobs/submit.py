@@ -171,16 +171,16 @@ async def _submit(client: Client, args: argparse.Namespace, request: JobRequest)
 
     from msgspec.structs import replace
 
-    slices = _slices(client, request, args.count)
+    id_batches = _submit_batches(client, request, args.count)
     if not args.wait:
-        if last := await _print_ids(args, slices):
-            await _warn_if_blocked(client, args, last)
+        if last_id := await _print_ids(args, id_batches):
+            await _warn_if_blocked(client, args, last_id)
         return 0
-    handles = [client.handle(job_id) async for ids in slices for job_id in ids]
+    handles = [client.handle(job_id) async for ids in id_batches for job_id in ids]
     await _warn_if_blocked(client, args, handles[-1].id)
     views = await asyncio.gather(*(handle.wait(args.wait_timeout) for handle in handles))
     for view in views:
-        _print_end(args, replace(view, output=await whole_output(client, view.output)))
+        _print_outcome(args, replace(view, output=await whole_output(client, view.output)))
     return 0 if all(view.status == "completed" for view in views) else 1
 
 
@@ -192,15 +192,17 @@ async def _warn_if_blocked(client: Client, args: argparse.Namespace, job_id: str
     if wants_json(args) or any((args.resource, args.require, args.avoid, args.release)):
         return
     try:
-        obstacles = (await client.jobs.why(job_id)).obstacles
+        blockers = (await client.jobs.why(job_id)).obstacles
     except QuorateError:  # The job was submitted anyway.
         return
-    for each in obstacles:
+    for each in blockers:
         if each.kind != "passes":
             complain(f"job {job_id} waits: {each.detail}")
 
 
-async def _slices(client: Client, request: JobRequest, count: int) -> AsyncIterator[list[str]]:
+async def _submit_batches(
+    client: Client, request: JobRequest, count: int
+) -> AsyncIterator[list[str]]:
     """Submits the jobs in batches and yields the ids of each. If a batch is partly refused, yields
     its accepted ids before raising BatchRefused."""
     from ...errors import BatchRefused
@@ -215,13 +217,13 @@ async def _slices(client: Client, request: JobRequest, count: int) -> AsyncItera
         yield ids
 
 
-async def _print_ids(args: argparse.Namespace, slices: AsyncIterator[list[str]]) -> str:
+async def _print_ids(args: argparse.Namespace, id_batches: AsyncIterator[list[str]]) -> str:
     """Prints the submitted ids and returns the last one. Many jobs get one summary line, which is
     printed even after an error or Ctrl-C, because those jobs exist."""
     count, first, last = 0, "", ""
     is_one_line = args.count > 1 and not wants_json(args)
     try:
-        async for ids in slices:
+        async for ids in id_batches:
             for job_id in () if is_one_line else ids:
                 print_done(args, f"submitted job {job_id}", {"job_id": job_id})
             if ids:
@@ -232,7 +234,7 @@ async def _print_ids(args: argparse.Namespace, slices: AsyncIterator[list[str]])
     return last
 
 
-def _wire(view: JobView) -> dict[str, Any]:
+def _view_to_json(view: JobView) -> dict[str, Any]:
     """Converts the view to a dict, with timestamps in the API's format."""
     import msgspec
 
@@ -242,9 +244,9 @@ def _wire(view: JobView) -> dict[str, Any]:
     return {k: to_rfc3339(v) if isinstance(v, datetime) else v for k, v in fields.items()}
 
 
-def _print_end(args: argparse.Namespace, view: JobView) -> None:
+def _print_outcome(args: argparse.Namespace, view: JobView) -> None:
     if wants_json(args):
-        print_json(_wire(view))
+        print_json(_view_to_json(view))
         return
     detail = view.error_message if view.status != "completed" else None
     print(f"job {view.job_id} {view.status}" + (f": {detail}" if detail else ""))

@@ -82,10 +82,10 @@ async def _print_lines(name: str, output: int) -> None:
 def _child_environment() -> dict[str, str]:
     """Returns the environment for child processes: this process's environment without the variables
     of `quorate dev`. The children get their settings as flags instead."""
-    mine = {variable(flag) for flag in FLAGS} | {"QUORATE_DEV_NODES", "QUORATE_NODES"}
-    mine.add("QUORATE_DEV_CELLS")
-    kept = {name: value for name, value in os.environ.items() if name not in mine}
-    return {**kept, "PYTHONUNBUFFERED": "1"}
+    dev_variables = {variable(flag) for flag in FLAGS} | {"QUORATE_DEV_NODES", "QUORATE_NODES"}
+    dev_variables.add("QUORATE_DEV_CELLS")
+    inherited = {name: value for name, value in os.environ.items() if name not in dev_variables}
+    return {**inherited, "PYTHONUNBUFFERED": "1"}
 
 
 def _write_key(file: Path, key: str) -> None:
@@ -102,61 +102,65 @@ class DevCluster:
     ) -> None:
         self._args = args
         self._folder = folder
-        self._raft = [f"{HOST}:{port}" for port in raft]
-        self._http = [f"{HOST}:{port}" for port in http]
-        self._urls = [f"http://{address}" for address in self._http]
+        self._raft_addresses = [f"{HOST}:{port}" for port in raft]
+        self._http_addresses = [f"{HOST}:{port}" for port in http]
+        self._urls = [f"http://{address}" for address in self._http_addresses]
         self._cell_size = len(http) // args.cells
-        self._home = self._urls[: self._cell_size]
+        self._home_urls = self._urls[: self._cell_size]
         self._tenant_keys: dict[str, Path] = {}  # The key file of the tenant in each further cell.
         self._nodes: dict[str, Process] = {}
         self._workers: dict[str, Process] = {}
-        self._pumps: list[asyncio.Task[None]] = []
-        self._watches: list[asyncio.Task[None]] = []
+        self._output_tasks: list[asyncio.Task[None]] = []
+        self._monitor_tasks: list[asyncio.Task[None]] = []
         self._stop = asyncio.Event()
-        self._died: str | None = None
+        self._failure: str | None = None
 
     async def run(self) -> int:
         loop = asyncio.get_running_loop()
         # Only this process gets SIGHUP from a closed terminal: children have their own sessions.
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
-                loop.add_signal_handler(number, self._stop.set)
+        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signum != signal.SIGHUP or signal.getsignal(signum) != signal.SIG_IGN:  # nohup
+                loop.add_signal_handler(signum, self._stop.set)
         try:
             await self._start()
             if self._args.reload:
-                await self._reload()
+                await self._reload_on_change()
             await self._stop.wait()
         finally:
-            await self._end(self._workers)
-            await self._end(self._nodes)
-            await asyncio.gather(*self._watches, return_exceptions=True)
-            for pump in self._pumps:
-                pump.cancel()
-        if self._died is not None:
-            print(f"quorate: {self._died}", file=sys.stderr)
+            await self._shut_down(self._workers)
+            await self._shut_down(self._nodes)
+            await asyncio.gather(*self._monitor_tasks, return_exceptions=True)
+            for output_task in self._output_tasks:
+                output_task.cancel()
+        if self._failure is not None:
+            print(f"quorate: {self._failure}", file=sys.stderr)
             return 1
         return 0
 
     async def _start(self) -> None:
         size = self._cell_size
-        access = self._create_admin_key() if self._args.cells > 1 else []
-        for index, (raft, http) in enumerate(zip(self._raft, self._http, strict=True), 1):
+        access_flags = self._create_admin_key() if self._args.cells > 1 else []
+        for index, (raft, http) in enumerate(
+            zip(self._raft_addresses, self._http_addresses, strict=True), 1
+        ):
             data = self._folder / f"n{index}"
             data.mkdir(parents=True, exist_ok=True)
-            first = (index - 1) // size * size
-            peers = ",".join(self._raft[first : first + size])
-            where = ["--listen", raft, "--peers", peers, "--http", http, "--data", str(data)]
-            await self._spawn(self._nodes, f"n{index}", command_of("cluster.main", *where, *access))
-        if not await self._ready():
+            cell_start = (index - 1) // size * size
+            peers = ",".join(self._raft_addresses[cell_start : cell_start + size])
+            node_flags = ["--listen", raft, "--peers", peers, "--http", http, "--data", str(data)]
+            await self._spawn(
+                self._nodes, f"n{index}", command_of("cluster.main", *node_flags, *access_flags)
+            )
+        if not await self._wait_until_ready():
             return
-        if access and not await self._unless_stopped(self._add_cells()):
+        if access_flags and not await self._unless_stopped(self._add_cells()):
             return
         await self._start_workers()
         nodes, workers = counted(len(self._urls), "node"), counted(len(self._workers), "worker")
         counts = f"{nodes} and {workers} running"
-        steps = first_steps(self._home, self._args.workers, self._args.first_job)
+        steps = first_steps(self._home_urls, self._args.workers, self._args.first_job)
         if (message := await self._unless_stopped(steps)) is not None:
-            print(f"{counts}; data in {self._folder}\n{self._about_cells()}{message}", flush=True)
+            print(f"{counts}; data in {self._folder}\n{self._cells_message()}{message}", flush=True)
 
     def _create_admin_key(self) -> list[str]:
         """Creates an admin key for this process and its children, because cells need API keys.
@@ -172,7 +176,7 @@ class DevCluster:
     async def _add_cells(self) -> bool:
         """Registers all other cells with the first cell, `home`, and places a demo tenant in each
         of those cells."""
-        async with Client(self._home) as client:
+        async with Client(self._home_urls) as client:
             for number in range(2, self._args.cells + 1):
                 cell, tenant = f"c{number}", f"demo{number}"
                 await client.cells.add(cell, self._urls[(number - 1) * self._cell_size])
@@ -184,7 +188,7 @@ class DevCluster:
                     )
         return True
 
-    def _about_cells(self) -> str:
+    def _cells_message(self) -> str:
         if not self._tenant_keys:
             return ""
         lines = [
@@ -201,21 +205,30 @@ class DevCluster:
     async def _unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
         """Returns the result of `work`, or cancels it and returns None if the cluster is stopped
         first."""
-        working = asyncio.ensure_future(work)
-        stopped = asyncio.ensure_future(self._stop.wait())
-        await asyncio.wait((working, stopped), return_when=asyncio.FIRST_COMPLETED)
-        stopped.cancel()
-        if working.done():
-            return await working
-        working.cancel()
-        await asyncio.wait((working,))
+        work_task = asyncio.ensure_future(work)
+        stop_task = asyncio.ensure_future(self._stop.wait())
+        await asyncio.wait((work_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
+        stop_task.cancel()
+        if work_task.done():
+            return await work_task
+        work_task.cancel()
+        await asyncio.wait((work_task,))
         return None
 
     async def _start_workers(self) -> None:
-        keys = [[], *(["--key-file", str(file)] for file in self._tenant_keys.values())]
-        for index, key in enumerate((key for key in keys for _ in range(self._args.workers)), 1):
-            command = [sys.executable, "-m", "quorate", "worker", "--nodes", ",".join(self._home)]
-            command += key
+        key_flag_lists = [[], *(["--key-file", str(file)] for file in self._tenant_keys.values())]
+        for index, key_flags in enumerate(
+            (key_flags for key_flags in key_flag_lists for _ in range(self._args.workers)), 1
+        ):
+            command = [
+                sys.executable,
+                "-m",
+                "quorate",
+                "worker",
+                "--nodes",
+                ",".join(self._home_urls),
+            ]
+            command += key_flags
             command += ["--name", f"dev-{index}"]
             if self._args.slots:
                 command += ["--slots", str(self._args.slots)]
@@ -226,7 +239,7 @@ class DevCluster:
                 command.append(self._args.app)
             await self._spawn(self._workers, f"w{index}", command)
 
-    async def _reload(self) -> None:
+    async def _reload_on_change(self) -> None:
         """Restarts the workers whenever the source code changes."""
         sources = Sources(Path.cwd())
         while not self._stop.is_set():
@@ -238,17 +251,17 @@ class DevCluster:
                 continue
             print(f"{changed} has changed: restarting the workers", flush=True)
             old, self._workers = self._workers, {}
-            await self._end_all(old)
+            await self._stop_processes(old)
             await self._start_workers()
 
     async def _spawn(self, group: dict[str, Process], name: str, command: list[str]) -> None:
         # With an asyncio pipe, `wait` would also wait for the child's own children.
-        output, its_end = os.pipe()
+        read_end, write_end = os.pipe()
         try:
             process = await asyncio.create_subprocess_exec(
                 *command,
                 stdin=asyncio.subprocess.DEVNULL,
-                stdout=its_end,
+                stdout=write_end,
                 stderr=STDOUT,
                 env=_child_environment(),
                 # With its own session, the child does not get the terminal's Ctrl-C. This process
@@ -256,18 +269,20 @@ class DevCluster:
                 start_new_session=True,
             )
         finally:
-            os.close(its_end)
+            os.close(write_end)
         group[name] = process
         loop = asyncio.get_running_loop()
-        pump = loop.create_task(_print_lines(name, output))
-        self._pumps.append(pump)
-        self._watches.append(loop.create_task(self._watch(name, process, pump, command)))
+        output_task = loop.create_task(_print_lines(name, read_end))
+        self._output_tasks.append(output_task)
+        self._monitor_tasks.append(
+            loop.create_task(self._watch(name, process, output_task, command))
+        )
 
     async def _watch(
-        self, name: str, process: Process, pump: asyncio.Task[None], command: list[str]
+        self, name: str, process: Process, output_task: asyncio.Task[None], command: list[str]
     ) -> None:
         code = await process.wait()
-        await asyncio.wait((pump,), timeout=DRAIN_SECONDS)
+        await asyncio.wait((output_task,), timeout=DRAIN_SECONDS)
         if self._stop.is_set() or process not in (*self._nodes.values(), *self._workers.values()):
             return
         if code == 0 and name in self._workers:
@@ -277,7 +292,7 @@ class DevCluster:
                 f"{name} ended with exit code {code}; it restarts after the next code change",
                 flush=True,
             )
-        elif code == -signal.SIGKILL and self._others_live():
+        elif code == -signal.SIGKILL and self._any_node_running():
             message = (
                 f"{name} (pid {process.pid}) was killed; the others keep running. To start it "
                 "again:"
@@ -287,10 +302,10 @@ class DevCluster:
             message = f"the cluster requires API keys, and {name} has none. To start it again:"
             print(f"{message}\n  QUORATE_KEY=... {shlex.join(command)}", flush=True)
         else:
-            self._died = f"{name} (pid {process.pid}) exited unexpectedly with exit code {code}"
+            self._failure = f"{name} (pid {process.pid}) exited unexpectedly with exit code {code}"
             self._stop.set()
 
-    def _others_live(self) -> bool:
+    def _any_node_running(self) -> bool:
         """Returns whether any node is running. Users kill nodes to try failover, so the cluster
         runs until its last node exits."""
         return any(node.returncode is None for node in self._nodes.values())
@@ -304,33 +319,33 @@ class DevCluster:
                 return access.enabled and access.key_id is None
         return False
 
-    async def _ready(self) -> bool:
+    async def _wait_until_ready(self) -> bool:
         """Waits until every node is ready. Returns False if the cluster is stopped first."""
         import aiohttp
 
         loop = asyncio.get_running_loop()
-        give_up_at = loop.time() + READY_SECONDS
+        deadline = loop.time() + READY_SECONDS
         timeout = aiohttp.ClientTimeout(total=1.0)
         async with aiohttp.ClientSession(timeout=timeout) as session:
             for url in self._urls:
                 while not self._stop.is_set():
                     with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-                        async with session.get(f"{url}/readyz") as answer:
-                            if answer.status == 200:
+                        async with session.get(f"{url}/readyz") as response:
+                            if response.status == 200:
                                 break
-                    if loop.time() > give_up_at:
-                        self._died = f"{url} was not ready within {READY_SECONDS:g} s"
+                    if loop.time() > deadline:
+                        self._failure = f"{url} was not ready within {READY_SECONDS:g} s"
                         self._stop.set()
                     await asyncio.sleep(0.05)
         return not self._stop.is_set()
 
-    async def _end(self, group: dict[str, Process]) -> None:
+    async def _shut_down(self, group: dict[str, Process]) -> None:
         """Begins the shutdown, and stops a group of processes with SIGTERM. Sends SIGKILL after
         STOP_SECONDS."""
         self._stop.set()
-        await self._end_all(group)
+        await self._stop_processes(group)
 
-    async def _end_all(self, group: dict[str, Process]) -> None:
+    async def _stop_processes(self, group: dict[str, Process]) -> None:
         for process in await end_all(group.values(), STOP_SECONDS):
             print(f"quorate: pid {process.pid} did not stop; killed", file=sys.stderr)
 
@@ -347,11 +362,11 @@ async def first_steps(urls: list[str], workers: int, job: str | None) -> str:
                 while len(await client.workers.list()) < workers:  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
         if job:
-            lines.append(await _run(client, task, payload))
+            lines.append(await _run_first_job(client, task, payload))
     return "\n".join([*lines, *_next_steps(urls[0], task, payload)])
 
 
-async def _run(client: Client, task: str, payload: str) -> str:
+async def _run_first_job(client: Client, task: str, payload: str) -> str:
     try:
         arguments = (json_value(payload),) if payload else ()
         view = await (await client.submit(task, *arguments)).wait(FIRST_JOB_SECONDS)
@@ -365,8 +380,8 @@ def _next_steps(url: str, task: str, payload: str) -> list[str]:
     active virtual environment."""
     script = Path(sys.executable).with_name("quorate")
     program = [str(script)] if script.exists() else [sys.executable, "-m", "quorate"]
-    is_found = url == DEFAULT_NODES[0] and "QUORATE_NODES" not in os.environ
-    nodes = [] if is_found else ["--nodes", url]
+    is_default_node = url == DEFAULT_NODES[0] and "QUORATE_NODES" not in os.environ
+    nodes = [] if is_default_node else ["--nodes", url]
     submit = ["submit", task, *(["--payload", payload] if payload else []), "--wait"]
     return [
         f"open {url} in a browser, and type in a second terminal:",
@@ -397,20 +412,20 @@ def raft_ports(given: int | None, count: int, data: Path | None) -> list[int]:
     """Returns the Raft ports. They are part of the node ids, so existing data keeps its ports."""
     if given is not None:
         return _require_free(given, count, "--raft-base")
-    known = _known_port(data / "n1") if data else None
-    if known is None:
+    recorded_port = _recorded_port(data / "n1") if data else None
+    if recorded_port is None:
         return first_free(7001, count)
-    ports = [known + index for index in range(count)]
-    if taken := _taken(ports):
+    ports = [recorded_port + index for index in range(count)]
+    if conflict := _first_unavailable_port(ports):
         raise UsageError(
-            f"port {taken[0]} is not free, and the nodes in {data} must use it. If their "
+            f"port {conflict[0]} is not free, and the nodes in {data} must use it. If their "
             "cluster is already running, stop it with Ctrl-C; or choose another folder "
             "with --data"
         )
     return ports
 
 
-def _known_port(folder: Path) -> int | None:
+def _recorded_port(folder: Path) -> int | None:
     """Returns the Raft port recorded in a node's data folder, or None for a new folder."""
     with suppress(OSError, ValueError, KeyError):
         identity = json.loads((folder / "identity.json").read_bytes())
@@ -422,7 +437,7 @@ def first_free(first: int, count: int) -> list[int]:
     """Returns the first range of `count` free ports at or after `first`."""
     for base in range(first, first + PORT_STEP * PORT_TRIES, PORT_STEP):
         ports = [base + index for index in range(count)]
-        if not _taken(ports):
+        if not _first_unavailable_port(ports):
             return ports
     raise UsageError(
         f"found no range of {count} free ports for the local cluster at or above {first}: choose "
@@ -434,8 +449,8 @@ def _require_free(base: int, count: int, flag: str) -> list[int]:
     ports = [base + index for index in range(count)]
     if ports[-1] > PORT_MAX:
         raise UsageError(f"{flag}: {ports[-1]} is not a valid port; the highest is {PORT_MAX}")
-    if taken := _taken(ports):
-        port, error = taken
+    if conflict := _first_unavailable_port(ports):
+        port, error = conflict
         reason = error.strerror or error
         if error.errno != errno.EADDRINUSE:
             raise UsageError(
@@ -448,7 +463,7 @@ def _require_free(base: int, count: int, flag: str) -> list[int]:
     return ports
 
 
-def _taken(ports: list[int]) -> tuple[int, OSError] | None:
+def _first_unavailable_port(ports: list[int]) -> tuple[int, OSError] | None:
     """Returns the first port that cannot be bound, with the reason, or None."""
     for port in ports:
         with socket.socket() as probe:

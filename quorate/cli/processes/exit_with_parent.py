@@ -22,7 +22,7 @@ def end_with(parent: int, sent: signal.Signals) -> None:
         os._exit(1)
 
 
-def _poll_parent(parent: int, sent: signal.Signals) -> None:
+def _poll_parent(parent: int, signum: signal.Signals) -> None:
     while os.getppid() == parent:
         time.sleep(POLL_SECONDS)
-    os.kill(os.getpid(), sent)
+    os.kill(os.getpid(), signum)

@@ -17,16 +17,16 @@ from quorate.cli.processes.exit_with_parent import end_with
 NICE = 10
 
 
-def _leave(number: int, frame: FrameType | None) -> None:
+def _exit_on_signal(signum: int, frame: FrameType | None) -> None:
     """Exits through SystemExit, so that cleanup such as removing temporary folders still runs."""
-    sys.exit(128 + number)
+    sys.exit(128 + signum)
 
 
 if __name__ == "__main__":
     wanted = sys.argv.pop(1)
     if hasattr(os, "nice"):
         os.nice(NICE)
-    signal.signal(signal.SIGTERM, _leave)
+    signal.signal(signal.SIGTERM, _exit_on_signal)
     end_with(os.getppid(), signal.SIGTERM)
     try:
         runpy.run_module(wanted, run_name="__main__", alter_sys=True)

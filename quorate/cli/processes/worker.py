@@ -277,13 +277,13 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
     app = _application(args, nodes)
     forks = app is not None and _prepare(app, _flags(args, queues))
-    overrides = _settings(args, app)
+    settings = _settings(args, app)
     labels = pairs_of(args.label, "--label", "zone=eu")
     resources = amounts_of(args.resource)
-    asked = {
+    queues_by_task = {
         name: queue_names(getattr(args, f"{name}_queues"), f"--{name}-queues") for name in RISKS
     }
-    bound = {name: queues for name, queues in asked.items() if queues}
+    built_in_queues = {name: queues for name, queues in queues_by_task.items() if queues}
     worker: Worker | None = None
 
     async def main() -> None:
@@ -292,12 +292,12 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
             worker = Worker(
                 app,
                 nodes=nodes,
-                slots=overrides.slots,
-                processes=overrides.processes,
+                slots=settings.slots,
+                processes=settings.processes,
                 process_jobs_max=1000
-                if overrides.process_jobs_max is None
-                else overrides.process_jobs_max,
-                process_memory_max=overrides.process_memory_max or 0,
+                if settings.process_jobs_max is None
+                else settings.process_jobs_max,
+                process_memory_max=settings.process_memory_max or 0,
                 log_prints=args.log_prints,
                 limits=JobLimits(
                     args.job_memory_max,
@@ -307,7 +307,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                 ),
                 sandbox=_sandbox(args),
                 without=[name for name in RISKS if getattr(args, f"no_{name}", False)],
-                built_in_queues=bound,
+                built_in_queues=built_in_queues,
                 http_to=args.http_to,
                 containers=_container_rules(args),
                 engines=_engine_settings(args),
@@ -318,35 +318,35 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                 **_price_arguments(args),
                 protocol=args.protocol,
                 grace=DEFAULT_GRACE_SECONDS
-                if overrides.grace_seconds is None
-                else overrides.grace_seconds,
+                if settings.grace_seconds is None
+                else settings.grace_seconds,
                 large_outputs=args.large_outputs,
             )
         except ValueError as error:
             raise UsageError(str(error)) from error
         _serve_metrics(args.metrics, worker)
         worker.restarts, worker.fork_server = True, fork_server
-        worker.on_hurry = partial(_end_in_time, worker)
-        for sentence in built_in_task_warnings([worker, *worker.beside]):
-            logger.info("%s", sentence)
-        if worker.sandbox and (free := unconfined(worker)):
+        worker.on_hurry = partial(_start_exit_timer, worker)
+        for warning in built_in_task_warnings([worker, *worker.beside]):
+            logger.info("%s", warning)
+        if worker.sandbox and (unconfined_tasks := unconfined(worker)):
             logger.warning(
                 "the sandbox does not apply to %s: these tasks do not run in their own processes",
-                ", ".join(free),
+                ", ".join(unconfined_tasks),
             )
         try:
             async with _relays(args.outbox, app, nodes):
                 await worker.run(handle_signals=True)
         finally:
-            _end_in_time(worker)
+            _start_exit_timer(worker)
             if app is not None:
                 await app.client.close()
 
     gc.collect()
     gc.freeze()  # Imported objects stay alive, so the collector need not scan them again.
-    fork_server = _fork_server(args) if forks and overrides.processes else None
+    fork_server = _fork_server(args) if forks and settings.processes else None
     try:
-        _run_fast(main())
+        _run_event_loop(main())
     except WorkerAborted as error:
         print(f"quorate: {error}", file=sys.stderr, flush=True)
         _exit_now(EXIT_ABORTED)
@@ -407,12 +407,12 @@ def _settings(args: argparse.Namespace, app: Scheduler | None) -> WorkerDefaults
     """Returns the worker settings: the flags, with the application's defaults for the rest."""
     from ...application.worker_defaults import WorkerDefaults
 
-    wanted = WorkerDefaults() if app is None else app.worker_defaults
+    defaults = WorkerDefaults() if app is None else app.worker_defaults
     names = WorkerDefaults.__struct_fields__
     overrides = {name: value for name in names if (value := getattr(args, name)) is not None}
     if overrides.keys() & {"slots", "processes"}:  # Either flag overrides both defaults.
-        wanted = replace(wanted, slots=None, processes=None)
-    return replace(wanted, **overrides)
+        defaults = replace(defaults, slots=None, processes=None)
+    return replace(defaults, **overrides)
 
 
 @asynccontextmanager
@@ -430,7 +430,7 @@ async def _relays(
         yield
 
 
-def _run_fast(work: Coroutine[Any, Any, None]) -> None:
+def _run_event_loop(work: Coroutine[Any, Any, None]) -> None:
     """Runs `work` to completion, on uvloop if it is installed. The loop is restarted if a job stops
     it, as `sys.exit()` in a task of a TaskGroup does."""
     import asyncio
@@ -445,16 +445,16 @@ def _run_fast(work: Coroutine[Any, Any, None]) -> None:
         task = loop.create_task(work)
         task.add_done_callback(lambda _: loop.stop())
         while not task.done():
-            how = "loop.stop()"
+            cause = "loop.stop()"
             try:
                 loop.run_forever()
             except (SystemExit, KeyboardInterrupt) as error:
                 if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
                     raise  # Ctrl-C before the worker has installed its handler.
-                how = repr(error)
+                cause = repr(error)
             if not task.done():
                 logger.warning(
-                    "a job has stopped the event loop by raising %s; the worker continues", how
+                    "a job has stopped the event loop by raising %s; the worker continues", cause
                 )
         task.result()
 
@@ -466,13 +466,13 @@ def _restart() -> None:
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
-def _end_in_time(worker: Worker) -> None:
+def _start_exit_timer(worker: Worker) -> None:
     """Starts a timer that forces an exit or restart at the shutdown deadline. Hooks can hang, such
     as a database pool that waits for its connections, and Python waits at exit for the threads,
     processes and exit handlers that tasks have left behind."""
     import threading
 
-    def end() -> None:
+    def force_exit() -> None:
         if worker.needs_restart:
             _restart()
         logger.warning(
@@ -481,7 +481,7 @@ def _end_in_time(worker: Worker) -> None:
         )
         _exit_now(0 if worker.has_left else EXIT_FAILED)
 
-    timer = threading.Timer(worker.left_seconds() + SPARE_SECONDS, end)
+    timer = threading.Timer(worker.left_seconds() + SPARE_SECONDS, force_exit)
     timer.daemon = True
     timer.start()
 
@@ -507,7 +507,7 @@ def _flush() -> None:
     sys.stderr.flush()
 
 
-def _where(error: BaseException) -> str:
+def _error_location(error: BaseException) -> str:
     """Formats the innermost traceback location in the user's code, as a suffix for an error
     message. Returns an empty string for a SyntaxError, whose message already has the location."""
     frames = [
@@ -528,15 +528,16 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
     module_name, _, name = spec.partition(":")
     file = Path(module_name)  # Shell completion produces a path.
     if "/" in module_name or (file.suffix == ".py" and file.is_file()):
-        is_below = not file.is_absolute() and ".." not in file.parts
-        meant = ".".join(file.with_suffix("").parts) if is_below else file.stem
-        place = "" if is_below else " in its folder"
+        is_under_cwd = not file.is_absolute() and ".." not in file.parts
+        suggested_module = ".".join(file.with_suffix("").parts) if is_under_cwd else file.stem
+        folder_hint = "" if is_under_cwd else " in its folder"
         raise UsageError(
-            f"{spec!r} names a file, but a module is needed: write {meant}:{name or 'app'}{place}"
+            f"{spec!r} names a file, but a module is needed: write "
+            f"{suggested_module}:{name or 'app'}{folder_hint}"
         )
-    here = str(Path.cwd())
-    if here not in sys.path:
-        sys.path.insert(0, here)
+    cwd = str(Path.cwd())
+    if cwd not in sys.path:
+        sys.path.insert(0, cwd)
     try:
         django_setup.set_up()
         return importlib.import_module(module_name), name or "app"
@@ -544,7 +545,8 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
         raise UsageError(f"cannot import {module_name!r}: {error}") from error
     except Exception as error:  # Importing user code can raise anything.
         raise UsageError(
-            f"cannot import {module_name!r}: {type(error).__name__}: {error}{_where(error)}"
+            f"cannot import {module_name!r}: {type(error).__name__}: "
+            f"{error}{_error_location(error)}"
         ) from error
 
 
@@ -560,11 +562,11 @@ def load_app(spec: str) -> Scheduler:
         raise UsageError(str(error)) from error
     except Exception as error:  # Task modules may be imported only at this point.
         raise UsageError(
-            f"cannot load {spec!r}: {type(error).__name__}: {error}{_where(error)}"
+            f"cannot load {spec!r}: {type(error).__name__}: {error}{_error_location(error)}"
         ) from error
     if app is None:
-        found = [each for each, value in vars(module).items() if has_scheduler(value)]
-        hint = f": write {module.__name__}:{found[0]}" if found else ""
+        candidates = [each for each, value in vars(module).items() if has_scheduler(value)]
+        hint = f": write {module.__name__}:{candidates[0]}" if candidates else ""
         raise UsageError(f"{module.__name__} has no Scheduler named {name!r}{hint}")
     app.name = f"{module.__name__}:{name}"
     return app

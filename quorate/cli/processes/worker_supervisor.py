@@ -53,17 +53,17 @@ def request_restart() -> None:
 class _Supervisor:
     def __init__(self, restarts: bool) -> None:
         self._restarts = restarts
-        self._child = 0
+        self._child_pid = 0
         self._stop_signal = 0  # The signal that requested the shutdown.
-        self._numbers = [getattr(signal, name) for name in PASSED_ON]
+        self._forwarded_signals = [getattr(signal, name) for name in PASSED_ON]
         if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # Under nohup, keep ignoring SIGHUP.
-            self._numbers.remove(signal.SIGHUP)
+            self._forwarded_signals.remove(signal.SIGHUP)
 
     def supervise(self) -> None:
         """Forks and supervises the worker. Returns only in the child."""
-        pause_s = PAUSE_FIRST_SECONDS
+        backoff_s = PAUSE_FIRST_SECONDS
         while True:
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             read_end, write_end = os.pipe()
             if not self._fork(write_end):
                 os.close(read_end)
@@ -71,57 +71,59 @@ class _Supervisor:
             os.close(write_end)
             code = self._wait()
             os.set_blocking(read_end, False)  # A child of the worker may still hold the write end.
-            last_message = _read(read_end)
+            last_message = _read_exit_message(read_end)
             os.close(read_end)
             if last_message == LEFT or self._stop_signal or not self._restarts:
                 os._exit(code if code >= 0 else 128 - code)
             if last_message == RESTART:
                 continue
-            if time.monotonic() - began_s > STEADY_SECONDS:
-                pause_s = PAUSE_FIRST_SECONDS
-            logger.error("%s; the worker is started again in %.1f s", _describe_exit(code), pause_s)
-            time.sleep(pause_s)
-            pause_s = min(2 * pause_s, PAUSE_MAX_SECONDS)
+            if time.monotonic() - started_s > STEADY_SECONDS:
+                backoff_s = PAUSE_FIRST_SECONDS
+            logger.error(
+                "%s; the worker is started again in %.1f s", _describe_exit(code), backoff_s
+            )
+            time.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, PAUSE_MAX_SECONDS)
 
     def _fork(self, write_end: int) -> int:
         """Forks, and returns the child's pid in the parent and 0 in the child."""
         global _exit_pipe
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, self._numbers)
+        old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._forwarded_signals)
         parent = os.getpid()
-        self._child = os.fork()
-        if self._child:
-            for number in self._numbers:
-                signal.signal(number, self._pass_on)
+        self._child_pid = os.fork()
+        if self._child_pid:
+            for signum in self._forwarded_signals:
+                signal.signal(signum, self._forward_signal)
         else:
             _exit_pipe = write_end if self._restarts else -1
-            for number in self._numbers:
-                is_interrupt = number == signal.SIGINT
+            for signum in self._forwarded_signals:
+                is_interrupt = signum == signal.SIGINT
                 signal.signal(
-                    number, signal.default_int_handler if is_interrupt else signal.SIG_DFL
+                    signum, signal.default_int_handler if is_interrupt else signal.SIG_DFL
                 )
             # Killing the supervisor, whose pid is the visible one, must also kill the worker.
             end_with(parent, signal.SIGKILL)
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
-        return self._child
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
+        return self._child_pid
 
-    def _pass_on(self, number: int, frame: FrameType | None) -> None:
-        if signal.Signals(number).name in ENDING:
-            self._stop_signal = number
-        if not self._child:  # Between an exit and the restart.
-            os._exit(128 + number)
-        if number != signal.SIGINT or not _has_terminal():
-            os.kill(self._child, number)
+    def _forward_signal(self, signum: int, frame: FrameType | None) -> None:
+        if signal.Signals(signum).name in ENDING:
+            self._stop_signal = signum
+        if not self._child_pid:  # Between an exit and the restart.
+            os._exit(128 + signum)
+        if signum != signal.SIGINT or not _has_terminal():
+            os.kill(self._child_pid, signum)
 
     def _wait(self) -> int:
         """Reaps processes until the child exits. Returns its exit code, negative for a signal."""
         while True:
             pid, status = os.wait()
-            if pid == self._child:
-                self._child = 0
+            if pid == self._child_pid:
+                self._child_pid = 0
                 return os.waitstatus_to_exitcode(status)
 
 
-def _read(descriptor: int) -> bytes:
+def _read_exit_message(descriptor: int) -> bytes:
     try:
         return os.read(descriptor, len(LEFT))
     except BlockingIOError:

@@ -44,32 +44,32 @@ def add(verbs: Commands) -> None:
     backfill.add_argument("id")
     backfill.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST)
     backfill.add_argument("end", metavar="TO", type=date_or_time, help=LAST)
-    of_backfill = partial(option, backfill, scope="backfill")
-    of_backfill(
+    backfill_option = partial(option, backfill, scope="backfill")
+    backfill_option(
         "--max-parallel",
         type=int,
         help="the maximum number of backfill runs at a time (default: 10; 1 if the schedule "
         "starts single jobs and FROM and TO are timestamps)",
     )
-    of_backfill("--newest-first", action="store_true", help="begin with the last date")
-    of_backfill(
+    backfill_option("--newest-first", action="store_true", help="begin with the last date")
+    backfill_option(
         "--skip-succeeded", action="store_true", help="leave out dates whose latest run completed"
     )
-    of_backfill(
+    backfill_option(
         "--overlap",
         choices=flags.OVERLAPS,
         help="use this overlap policy for the backfill's runs, instead of --max-parallel",
     )
-    of_backfill(
+    backfill_option(
         "--per-minute", type=int, help="the maximum number of backfill runs to start per minute"
     )
-    of_backfill("--note", help="the reason for the backfill")
-    of_backfill(
+    backfill_option("--note", help="the reason for the backfill")
+    backfill_option(
         "--dry-run",
         action="store_true",
         help="list the runs that the backfill would start, and start none",
     )
-    of_backfill(
+    backfill_option(
         "--wait",
         action="store_true",
         help="show the progress until all runs have ended; exit with 1 if any did not succeed",
@@ -110,28 +110,28 @@ def run_backfill(args: Namespace) -> int:
         "max_parallel": args.max_parallel, "skip_succeeded": args.skip_succeeded or None,
         "order": "newest_first" if args.newest_first else None,
     }  # fmt: skip
-    given = {name: value for name, value in body.items() if value is not None}
+    request_body = {name: value for name, value in body.items() if value is not None}
 
     async def work(client: Client) -> int:
         path = path_of("schedules", args.id, "backfill")
-        answer = await client.transport.json("POST", path, given, replayable=args.dry_run)
-        if args.dry_run or answer["backfill_id"] is None:
-            _print_range(answer, args)
+        response = await client.transport.json("POST", path, request_body, replayable=args.dry_run)
+        if args.dry_run or response["backfill_id"] is None:
+            _print_range(response, args)
             return 0
-        name = f"backfill {answer['backfill_id']} of schedule {args.id}"
+        name = f"backfill {response['backfill_id']} of schedule {args.id}"
         if args.wait:
-            return await _follow(client, args, name, answer["backfill_id"])
-        print_done(args, f"{name}: {answer['count']} runs{_left_out(answer)}", answer)
+            return await _follow(client, args, name, response["backfill_id"])
+        print_done(args, f"{name}: {response['count']} runs{_skipped_note(response)}", response)
         return 0
 
     return with_client(args, work)
 
 
-async def _follow(client: Client, args: Namespace, name: str, number: int) -> int:
+async def _follow(client: Client, args: Namespace, name: str, backfill_id: int) -> int:
     """Reports a backfill's progress until its runs have ended, and returns the exit code."""
     import asyncio  # Importing it at the top would slow down `--help`.
 
-    path, shown = path_of("schedules", args.id, "backfills", str(number)), ""
+    path, last_line = path_of("schedules", args.id, "backfills", str(backfill_id)), ""
     while True:
         progress = await client.transport.json("GET", path)
         counts = ", ".join(f"{progress[each]} {each}" for each in COUNTS if progress[each])
@@ -140,35 +140,40 @@ async def _follow(client: Client, args: Namespace, name: str, number: int) -> in
             for run in progress.get("skipped_runs", ()):
                 line += f"\nskipped {run['date']} ({run['nominal_at']}): {run['text']}"
             print_done(args, line, progress)
-            is_bad = progress["failed"] or progress["cancelled"] or progress["status"] != "finished"
-            return 1 if is_bad else 0
-        if line != shown and not wants_json(args):
-            print(shown := line, flush=True)
+            has_failed = (
+                progress["failed"] or progress["cancelled"] or progress["status"] != "finished"
+            )
+            return 1 if has_failed else 0
+        if line != last_line and not wants_json(args):
+            print(last_line := line, flush=True)
         await asyncio.sleep(POLL_SECONDS)
 
 
-def _left_out(answer: dict[str, Any]) -> str:
-    count = answer.get("already_succeeded")
+def _skipped_note(response: dict[str, Any]) -> str:
+    count = response.get("already_succeeded")
     return f"; {count} that have succeeded are left out" if count else ""
 
 
-def _print_range(answer: dict[str, Any], args: Namespace) -> None:
+def _print_range(response: dict[str, Any], args: Namespace) -> None:
     if wants_json(args):
-        print_json(answer)
+        print_json(response)
         return
-    if not answer["count"]:
-        is_done = answer.get("already_succeeded")
+    if not response["count"]:
+        succeeded_count = response.get("already_succeeded")
         print(
-            f"nothing to do: all {is_done} runs in this range have succeeded"
-            if is_done
+            f"nothing to do: all {succeeded_count} runs in this range have succeeded"
+            if succeeded_count
             else "the schedule has no occurrence in this range"
         )
         return
-    print(f"{answer['count']} runs from {answer['first']} to {answer['last']}{_left_out(answer)}")
-    for occurrence in answer["occurrences"][:SHOWN_MAX]:
+    print(
+        f"{response['count']} runs from {response['first']} to "
+        f"{response['last']}{_skipped_note(response)}"
+    )
+    for occurrence in response["occurrences"][:SHOWN_MAX]:
         print(occurrence)
-    if answer["count"] > SHOWN_MAX:
-        print(f"and {answer['count'] - SHOWN_MAX} more")
+    if response["count"] > SHOWN_MAX:
+        print(f"and {response['count'] - SHOWN_MAX} more")
 
 
 async def run_rerun(client: Client, args: Namespace) -> Shown:
@@ -184,8 +189,8 @@ async def run_rerun(client: Client, args: Namespace) -> Shown:
 
 async def run_backfills(client: Client, args: Namespace) -> Shown:
     """Runs `quorate schedules backfills`."""
-    answer = await client.transport.json("GET", path_of("schedules", args.id, "backfills"))
-    return rows(answer["items"], BACKFILL_COLUMNS)
+    response = await client.transport.json("GET", path_of("schedules", args.id, "backfills"))
+    return rows(response["items"], BACKFILL_COLUMNS)
 
 
 async def run_stop_backfill(client: Client, args: Namespace) -> Shown:

@@ -53,8 +53,8 @@ def add(verbs: Commands) -> None:
     for parser in (show, pause, resume, trigger, runs, timeline, delete):
         parser.add_argument("id")
     option(pause, "--note", scope="schedule", help="the reason, which is shown with the schedule")
-    for flag, more in flags.OVERRIDES:
-        option(trigger, flag, scope="trigger", **more)
+    for flag, options in flags.OVERRIDES:
+        option(trigger, flag, scope="trigger", **options)
     option(
         runs,
         "--nominal",
@@ -139,16 +139,16 @@ def run_prune(args: Namespace) -> int:
 
 async def run_show(client: Client, args: Namespace) -> Shown:
     """Runs `quorate schedules show`."""
-    found = await client.transport.json("GET", _path(args))
+    schedule = await client.transport.json("GET", _path(args))
     if wants_json(args):
-        return item(found)
-    shown = {name: found.get(name) for name in SHOWN_FIRST} | {"recent": strip(found)}
-    hidden = ("id", "job_id", "paused", *shown)
-    shown |= {name: value for name, value in found.items() if name not in hidden}
+        return item(schedule)
+    fields = {name: schedule.get(name) for name in SHOWN_FIRST} | {"recent": strip(schedule)}
+    hidden = ("id", "job_id", "paused", *fields)
+    fields |= {name: value for name, value in schedule.items() if name not in hidden}
 
     def show(args: Namespace) -> None:
-        print_item(args, shown)
-        if shown["recent"]:
+        print_item(args, fields)
+        if fields["recent"]:
             print(LEGEND)
 
     return show
@@ -186,27 +186,27 @@ def run_trigger(args: Namespace) -> int:
     view = with_client(
         args, lambda client: client.transport.json("POST", path, body, replayable=False)
     )
-    result = {
+    messages = {
         "started": f"submitted {'workflow' if view.get('workflow_id') else 'job'} {view['job_id']}",
         "buffered": f"schedule {args.id}: the run waits until another one has ended",
         "skipped": f"schedule {args.id}: the run is skipped, because another run has not ended",
     }
-    print_done(args, result.get(view.get("outcome"), result["started"]), view)
+    print_done(args, messages.get(view.get("outcome"), messages["started"]), view)
     return 0
 
 
 async def run_runs(client: Client, args: Namespace) -> Shown:
     """Runs `quorate schedules runs`."""
     params = {"nominal": args.nominal, "limit": args.limit}
-    answer = await client.transport.json("GET", _path(args, "runs"), params=params)
-    return rows(answer["items"], RUN_COLUMNS)
+    response = await client.transport.json("GET", _path(args, "runs"), params=params)
+    return rows(response["items"], RUN_COLUMNS)
 
 
 async def run_timeline(client: Client, args: Namespace) -> Shown:
     """Runs `quorate schedules timeline`."""
     params = {"limit": args.limit}
-    answer = await client.transport.json("GET", _path(args, "timeline"), params=params)
-    return rows(answer["events"], EVENT_COLUMNS)
+    response = await client.transport.json("GET", _path(args, "timeline"), params=params)
+    return rows(response["events"], EVENT_COLUMNS)
 
 
 async def run_delete(client: Client, args: Namespace) -> Shown:
@@ -223,10 +223,10 @@ async def run_delete(client: Client, args: Namespace) -> Shown:
 
 def _add_previews(verbs: Commands) -> None:
     """Adds the subcommands `next`, `preview` and `diff`."""
-    following = ask(
+    next_parser = ask(
         verbs, "next", run_next, "list the next runs, with the reason for any irregular one"
     )
-    following.add_argument("id")
+    next_parser.add_argument("id")
     preview = ask(
         verbs,
         "preview",
@@ -241,7 +241,7 @@ def _add_previews(verbs: Commands) -> None:
         "depend on the id",
     )
     flags.add_timing(preview)
-    for parser in (following, preview):
+    for parser in (next_parser, preview):
         option(
             parser,
             "--omitted",
@@ -255,7 +255,7 @@ def _add_previews(verbs: Commands) -> None:
     option(
         diff, "--unset", scope="schedule", action="append", help="a field to reset to its default"
     )
-    for parser in (following, preview, diff):
+    for parser in (next_parser, preview, diff):
         option(
             parser,
             "--count",
@@ -277,38 +277,43 @@ async def run_next(client: Client, args: Namespace) -> Shown:
     """Runs `quorate schedules next`."""
     omitted = "true" if args.omitted else None
     params = {"count": args.count, "after": args.after, "omitted": omitted}
-    answer = await client.transport.json("GET", _path(args, "next"), params=params)
-    return partial(_print_forecast, answer)
+    response = await client.transport.json("GET", _path(args, "next"), params=params)
+    return partial(_print_forecast, response)
 
 
 async def run_preview(client: Client, args: Namespace) -> Shown:
     """Runs `quorate schedules preview`."""
     body = flags.fields(args)
     require_one_trigger(body)
-    more = {"id": args.id, "count": args.count, "after": args.after, "omitted": args.omitted}
-    body |= {name: value for name, value in more.items() if value}
-    answer = await client.transport.json("POST", "/v1/schedules/preview", body)
-    return partial(_print_forecast, answer)
+    preview_options = {
+        "id": args.id,
+        "count": args.count,
+        "after": args.after,
+        "omitted": args.omitted,
+    }
+    body |= {name: value for name, value in preview_options.items() if value}
+    response = await client.transport.json("POST", "/v1/schedules/preview", body)
+    return partial(_print_forecast, response)
 
 
-def _print_forecast(answer: dict[str, Any], args: Namespace) -> None:
+def _print_forecast(response: dict[str, Any], args: Namespace) -> None:
     if wants_json(args):
-        print_json(answer)
+        print_json(response)
         return
-    print(answer["explanation"])
-    _print_occurrences(answer["next"])
-    if not answer["next"]:
+    print(response["explanation"])
+    _print_occurrences(response["next"])
+    if not response["next"]:
         print("there are no further runs")
-    if not answer.get("complete", True) and len(answer["next"]) < args.count:
+    if not response.get("complete", True) and len(response["next"]) < args.count:
         print(
             "the search stopped at its limit before it found enough runs: continue it with --after"
         )
 
 
-def _print_occurrences(found: Sequence[Mapping[str, Any]]) -> None:
+def _print_occurrences(occurrences: Sequence[Mapping[str, Any]]) -> None:
     rows = [
         [each["utc"], each["local"], "" if each["runs"] else "no", each.get("note") or ""]
-        for each in found
+        for each in occurrences
     ]
     if rows:
         print_table(("utc", "local", "runs", "note"), rows)
@@ -317,17 +322,19 @@ def _print_occurrences(found: Sequence[Mapping[str, Any]]) -> None:
 async def run_diff(client: Client, args: Namespace) -> Shown:
     """Runs `quorate schedules diff`."""
     body, params = changes_of(args), {"count": args.count, "after": args.after}
-    answer = await client.transport.json("POST", _path(args, "diff"), body, params=params)
-    return partial(_print_diff, answer)
+    response = await client.transport.json("POST", _path(args, "diff"), body, params=params)
+    return partial(_print_diff, response)
 
 
-def _print_diff(answer: dict[str, Any], args: Namespace) -> None:
+def _print_diff(response: dict[str, Any], args: Namespace) -> None:
     if wants_json(args):
-        print_json(answer)
+        print_json(response)
         return
-    print(f"now:   {answer['explanation_before']}")
-    print(f"then:  {answer['explanation_after']}")
-    marked = [("+", each) for each in answer["added"]] + [("-", each) for each in answer["removed"]]
+    print(f"now:   {response['explanation_before']}")
+    print(f"then:  {response['explanation_after']}")
+    marked = [("+", each) for each in response["added"]] + [
+        ("-", each) for each in response["removed"]
+    ]
     for mark, each in sorted(marked, key=lambda pair: pair[1]["nominal_at"]):
         note = f"  {each['note']}" if each.get("note") else ""
         print(f"{mark} {each['utc']}  {each['local']}{note}")

@@ -132,15 +132,17 @@ async def _check(client: Client, schedule_id: str, definition: dict[str, Any]) -
 def _definitions(args: argparse.Namespace) -> list[dict[str, Any]]:
     """Returns the definitions to apply. If a file has one schedule, flags override its fields."""
     flags = schedule_flags.fields(args)
-    named = {name: value for name in ("id", "name") if (value := getattr(args, name)) is not None}
+    positional_fields = {
+        name: value for name in ("id", "name") if (value := getattr(args, name)) is not None
+    }
     if args.file is None:
-        definitions = [{**named, **flags}]
+        definitions = [{**positional_fields, **flags}]
         require_one_trigger(definitions[0])
     else:
         definitions = read_schedules(args.file)
         if len(definitions) == 1:
-            definitions = [{**definitions[0], **named, **flags}]
-        elif flags or named:
+            definitions = [{**definitions[0], **positional_fields, **flags}]
+        elif flags or positional_fields:
             raise UsageError(
                 "the file has several schedules, and flags can only be added to a file with one "
                 "schedule"
@@ -148,8 +150,8 @@ def _definitions(args: argparse.Namespace) -> list[dict[str, Any]]:
     for number, definition in enumerate(definitions, 1):
         _require_names(args.file, number, definition)
     ids = [str(definition["id"]) for definition in definitions]
-    if twice := [schedule_id for schedule_id in ids if ids.count(schedule_id) > 1]:
-        raise UsageError(f"{args.file}: two schedules have the id {twice[0]}")
+    if duplicates := [schedule_id for schedule_id in ids if ids.count(schedule_id) > 1]:
+        raise UsageError(f"{args.file}: two schedules have the id {duplicates[0]}")
     return definitions
 
 
@@ -162,8 +164,8 @@ def _require_names(file: str | None, number: int, definition: dict[str, Any]) ->
             "--template or --workflow instead of NAME"
         )
     if missing:
-        known = f" ({definition['id']})" if definition.get("id") else ""
-        raise UsageError(f"{file}: schedule {number}{known} has no `{missing[0]}`")
+        id_suffix = f" ({definition['id']})" if definition.get("id") else ""
+        raise UsageError(f"{file}: schedule {number}{id_suffix} has no `{missing[0]}`")
 
 
 async def _send(

@@ -28,11 +28,11 @@ def read_schedules(path: str) -> list[dict[str, Any]]:
     `schedules`. Raises UsageError if the file is invalid."""
     content = read_document(path)
     if isinstance(content, dict) and content:
-        content = _of_table(path, content)
+        content = _schedules_in_table(path, content)
     if not isinstance(content, list) or not all(isinstance(each, dict) for each in content):
         raise UsageError(f"{path} holds no schedules: write one, or several under `{SEVERAL}`")
     try:
-        return [_converted(_definition(each)) for each in content]
+        return [_to_api_format(_definition(each)) for each in content]
     except ValueError as error:
         raise UsageError(f"the schedules in {path} are invalid: {error}") from error
 
@@ -45,28 +45,30 @@ def read_workflow(path: str) -> dict[str, Any]:
     return content
 
 
-def _definition(each: dict[str, Any]) -> dict[str, Any]:
+def _definition(entry: dict[str, Any]) -> dict[str, Any]:
     """Converts a line of `schedules list --json` to a definition. Other input is returned as is."""
-    if "schedule_id" not in each:
-        return each
+    if "schedule_id" not in entry:
+        return entry
     fields = {
-        name: part for name, part in each.items() if name not in ANSWERED and part is not None
+        name: value for name, value in entry.items() if name not in ANSWERED and value is not None
     }
-    return {"id": each["schedule_id"], **fields}
+    return {"id": entry["schedule_id"], **fields}
 
 
-def _converted(value: Any, name: str = "") -> Any:
+def _to_api_format(value: Any, name: str = "") -> Any:
     """Converts durations, times and windows from any format that the flags accept to the API's
     format. Payloads stay unchanged. Raises ValueError."""
-    several = value if isinstance(value, list) else [value]
-    if name in ("windows", "blackouts") and all(isinstance(each, str) for each in several):
+    items = value if isinstance(value, list) else [value]
+    if name in ("windows", "blackouts") and all(isinstance(each, str) for each in items):
         from ...clients.schedule_options import ranges
 
         return ranges(value)
     if isinstance(value, dict):
-        return {key: part if key in DATA else _converted(part, key) for key, part in value.items()}
+        return {
+            key: part if key in DATA else _to_api_format(part, key) for key, part in value.items()
+        }
     if isinstance(value, list):
-        return [_converted(part, name) for part in value]
+        return [_to_api_format(part, name) for part in value]
     if isinstance(value, str) and name.endswith("_seconds"):
         return to_seconds(value)
     if isinstance(value, str) and name in MOMENTS:
@@ -74,7 +76,7 @@ def _converted(value: Any, name: str = "") -> Any:
     return value
 
 
-def _of_table(path: str, content: dict[str, Any]) -> Any:
+def _schedules_in_table(path: str, content: dict[str, Any]) -> Any:
     nested = [name for name, value in content.items() if _is_tables(value)]
     if SEVERAL not in content:
         if misspelt := [name for name in nested if name.lower() in ("schedule", SEVERAL)]:

@@ -133,7 +133,7 @@ _WORKFLOW: tuple[tuple[str, dict[str, Any]], ...] = (
     ),
 )
 # Options of `schedule_fields` that have the same name as their flag.
-_SAME = (
+_SAME_NAME_OPTIONS = (
     *("every", "anchor", "at", "except_", "timezone", "on_holiday", "outside_window", "start_at"),
     *("end_at", "max_executions", "jitter", "overlap", "catchup", "catchup_window"),
     *("catchup_max_runs", "queue", "max_retries", "timeout", "note", "template", "keep_runs"),
@@ -143,20 +143,20 @@ OVERRIDES = (*_JOB[:-1], next(row for row in _TIMING if row[0] == "--overlap")) 
 
 def add_timing(parser: argparse.ArgumentParser) -> None:
     """Adds the flags that say when a schedule runs."""
-    for flag, more in _TIMING:
-        option(parser, flag, scope=SCOPE, **more)
+    for flag, options in _TIMING:
+        option(parser, flag, scope=SCOPE, **options)
 
 
 def add_job(parser: argparse.ArgumentParser) -> None:
     """Adds the flags that describe a schedule's job."""
-    for flag, more in _JOB:
-        option(parser, flag, scope=SCOPE, **more)
+    for flag, options in _JOB:
+        option(parser, flag, scope=SCOPE, **options)
 
 
 def add_workflow(parser: argparse.ArgumentParser) -> None:
     """Adds the flags that make a schedule start workflows."""
-    for flag, more in _WORKFLOW:
-        option(parser, flag, scope=SCOPE, **more)
+    for flag, options in _WORKFLOW:
+        option(parser, flag, scope=SCOPE, **options)
 
 
 def add_start(parser: argparse.ArgumentParser) -> None:
@@ -175,20 +175,24 @@ def fields(args: argparse.Namespace) -> dict[str, Any]:
 
     try:
         return schedule_fields(
-            {name: convert(given) for name, convert, given in _given(args) if given is not None}
+            {
+                name: convert(value)
+                for name, convert, value in _flag_values(args)
+                if value is not None
+            }
         )
     except (TypeError, ValueError) as error:
         raise UsageError(str(error)) from error
 
 
-def _given(args: argparse.Namespace) -> list[tuple[str, Callable[[Any], Any], Any]]:
+def _flag_values(args: argparse.Namespace) -> list[tuple[str, Callable[[Any], Any], Any]]:
     def flag(name: str) -> Any:
         return getattr(args, name, None)
 
     if flag("secret") and flag("payload") is None:
         raise UsageError("--secret sets a field of --payload: give that too, even if it is '{}'")
     return [
-        *((name, _unchanged, flag(name)) for name in _SAME),
+        *((name, _unchanged, flag(name)) for name in _SAME_NAME_OPTIONS),
         ("schedule", _unchanged, flag("cron")),
         ("dst", _unchanged, _dst(flag("dst_gap"), flag("dst_overlap"))),
         ("calendars", _unchanged, flag("calendar")),

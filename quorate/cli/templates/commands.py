@@ -59,11 +59,11 @@ def add(verbs: Commands) -> None:
         help="the version to compare to: a number or tag (default: the active one)",
     )
     file_sync.add(verbs)
-    restores = "restore the parameters and options of another version (never code)"
-    rollback = ask(verbs, "rollback", run_rollback, restores)
+    rollback_help = "restore the parameters and options of another version (never code)"
+    rollback = ask(verbs, "rollback", run_rollback, rollback_help)
     rollback.add_argument("name")
-    before = "the version to restore: a number or tag (default: the one used before)"
-    rollback.add_argument("to", nargs="?", metavar="VERSION", help=before)
+    version_help = "the version to restore: a number or tag (default: the one used before)"
+    rollback.add_argument("to", nargs="?", metavar="VERSION", help=version_help)
     option(
         rollback,
         "--reason",
@@ -118,58 +118,60 @@ def add(verbs: Commands) -> None:
 
 async def run_list(client: Client, args: Namespace) -> Shown:
     """Runs `quorate templates list`."""
-    found = await client.templates.list()
+    templates = await client.templates.list()
     if wants_json(args):
-        return rows(found, COLUMNS)
-    return rows([{**plain(each), "parameters": [*each.parameters]} for each in found], COLUMNS)
+        return rows(templates, COLUMNS)
+    return rows([{**plain(each), "parameters": [*each.parameters]} for each in templates], COLUMNS)
 
 
 async def run_show(client: Client, args: Namespace) -> Shown:
     """Runs `quorate templates show`."""
     name, version = args.name, args.of_version
-    found = await (
+    view = await (
         client.templates.version(name, version) if version else client.templates.get(name)
     )
     if client.transport.hides_payloads:
         complain("this key may not see payloads, so they are shown as null")
-    return item(found)
+    return item(view)
 
 
 async def run_history(client: Client, args: Namespace) -> Shown:
     """Runs `quorate templates history`."""
-    found = await client.templates.history(args.name)
+    history = await client.templates.history(args.name)
     if wants_json(args):
-        return item(found)
-    versions = {each.version: each for each in found.versions}
-    used = [
-        {**plain(each), "active": "active" if turn == 0 else None, "tags": _tags(versions, each)}
-        for turn, each in enumerate(found.activations)
+        return item(history)
+    versions = {each.version: each for each in history.versions}
+    activation_rows = [
+        {**plain(each), "active": "active" if index == 0 else None, "tags": _tags(versions, each)}
+        for index, each in enumerate(history.activations)
     ]
-    never = [
+    draft_rows = [
         {**plain(each), "at": plain(each)["created_at"], "by": each.created_by, "active": "draft"}
-        for each in found.versions
-        if each.version not in {one.version for one in found.activations}
+        for each in history.versions
+        if each.version not in {activation.version for activation in history.activations}
     ]
-    found_rows = sorted([*used, *never], key=lambda row: row["at"] or "", reverse=True)
-    return lambda args: print_rows(args, found_rows, HISTORY)
+    history_rows = sorted(
+        [*activation_rows, *draft_rows], key=lambda row: row["at"] or "", reverse=True
+    )
+    return lambda args: print_rows(args, history_rows, HISTORY)
 
 
-def _tags(versions: dict[int, Any], used: Any) -> list[str]:
-    found = versions.get(used.version)
-    return ["(forgotten)"] if found is None else found.tags
+def _tags(versions: dict[int, Any], activation: Any) -> list[str]:
+    version = versions.get(activation.version)
+    return ["(forgotten)"] if version is None else version.tags
 
 
 async def run_diff(client: Client, args: Namespace) -> Shown:
     """Runs `quorate templates diff`."""
-    found = await client.templates.diff(args.name, args.before, args.after)
+    diff = await client.templates.diff(args.name, args.before, args.after)
 
     def show(args: Namespace) -> None:
         if wants_json(args):
-            print_item(args, plain(found))
+            print_item(args, plain(diff))
             return
-        text = "nothing differs" if not found.changes else "differs"
-        print(f"template {found.name}, version {found.before} to {found.after}: {text}")
-        for line in changed_lines(found.changes):
+        text = "nothing differs" if not diff.changes else "differs"
+        print(f"template {diff.name}, version {diff.before} to {diff.after}: {text}")
+        for line in changed_lines(diff.changes):
             print(f"    {line}")
 
     return show
@@ -183,11 +185,13 @@ async def run_rollback(client: Client, args: Namespace) -> Shown:
     )  # fmt: skip
     for each in view.left:
         complain(f"{each.kind} {each.id} keeps its version: {each.reason}")
-    text = f"template {args.name} is at version {view.active_version}{_also(args, view)}"
+    text = (
+        f"template {args.name} is at version {view.active_version}{_rollback_details(args, view)}"
+    )
     return done(f"{text}\n{NEVER_CODE}", view)
 
 
-def _also(args: Namespace, view: ActivatedTemplate) -> str:
+def _rollback_details(args: Namespace, view: ActivatedTemplate) -> str:
     text = ""
     if args.pending:
         text += f"; changed {view.jobs_changed} waiting jobs, {view.schedules_changed} schedules"
@@ -196,10 +200,10 @@ def _also(args: Namespace, view: ActivatedTemplate) -> str:
     if view.left_count:
         text += f"; {view.left_count} jobs or schedules keep their version"
     if view.jobs_running:
-        again = f"quorate templates rollback {shlex.quote(args.name)} {view.version}"
+        rollback_command = f"quorate templates rollback {shlex.quote(args.name)} {view.version}"
         text += (
             f"\n{view.jobs_running} jobs of other versions are running and keep those "
-            f"versions: once they have ended, `{again} --replay-failed` reruns the ones "
+            f"versions: once they have ended, `{rollback_command} --replay-failed` reruns the ones "
             "that failed"
         )
     return text
@@ -280,10 +284,10 @@ def _add_run_and_curl(verbs: Commands) -> None:
 
 def run_run(args: argparse.Namespace) -> int:
     """Runs `quorate templates run`."""
-    given = dict(_pair(text) for text in args.values)
-    if len(given) < len(args.values):
+    parameter_texts = dict(_pair(text) for text in args.values)
+    if len(parameter_texts) < len(args.values):
         raise UsageError("a template parameter is given twice: give each NAME=VALUE only once")
-    return with_client(args, lambda client: _run(client, args, given))
+    return with_client(args, lambda client: _run(client, args, parameter_texts))
 
 
 def _pair(text: str) -> tuple[str, str]:
@@ -295,46 +299,48 @@ def _pair(text: str) -> tuple[str, str]:
     return name, value
 
 
-async def _run(client: Client, args: argparse.Namespace, given: dict[str, str]) -> int:
+async def _run(client: Client, args: argparse.Namespace, parameter_texts: dict[str, str]) -> int:
     from ...clients.handle import Handle
     from ...wire.schedules import ScheduleView
 
     view = await _version(client, args)
-    values = {name: value_of(view, name, text) for name, text in given.items()}
+    values = {name: value_of(view, name, text) for name, text in parameter_texts.items()}
     version = view.version if args.of_version else None
     if args.dry_run:
         print_json((await client.templates.preview(args.name, values, version=version)).request)
         return 0
-    made = await client.templates.submit(
+    created = await client.templates.submit(
         args.name, values, version=version, key=args.key, delay=args.delay
     )
-    if isinstance(made, ScheduleView):
-        summary = f"created schedule {made.schedule_id}: {made.explanation}"
-        print_done(args, summary, {"schedule_id": made.schedule_id})
+    if isinstance(created, ScheduleView):
+        summary = f"created schedule {created.schedule_id}: {created.explanation}"
+        print_done(args, summary, {"schedule_id": created.schedule_id})
         return 0
-    what, field = ("job", "job_id") if isinstance(made, Handle) else ("workflow", "id")
+    kind, field = ("job", "job_id") if isinstance(created, Handle) else ("workflow", "id")
     if not args.wait:
-        print_done(args, f"submitted {what} {made.id}", {field: made.id})
+        print_done(args, f"submitted {kind} {created.id}", {field: created.id})
         return 0
-    status, output, why = await _end_of(made)
+    status, output, reason = await _wait_for_outcome(created)
     output = await whole_output(client, output)
-    summary = f"{what} {made.id} {status}{f': {why}' if why else ''}"
-    print_done(args, summary, {field: made.id, "status": status, "output": output, "reason": why})
+    summary = f"{kind} {created.id} {status}{f': {reason}' if reason else ''}"
+    print_done(
+        args, summary, {field: created.id, "status": status, "output": output, "reason": reason}
+    )
     if output is not None and not wants_json(args):
         print_json(output)
     return int(status != "completed")
 
 
-async def _end_of(made: Handle[Any] | Run) -> tuple[str, Any, str | None]:
+async def _wait_for_outcome(handle: Handle[Any] | Run) -> tuple[str, Any, str | None]:
     """Waits for the job or workflow, and returns its status, output and failure reason."""
     from ...clients.handle import Handle
 
-    if isinstance(made, Handle):
-        job = await made.wait()
+    if isinstance(handle, Handle):
+        job = await handle.wait()
         return job.status, job.output, None if job.status == "completed" else job.error_message
-    run = await made.wait()
+    run = await handle.wait()
     is_done = run.status == "completed"
-    return run.status, await made.result() if is_done else None, None if is_done else run.reason
+    return run.status, await handle.result() if is_done else None, None if is_done else run.reason
 
 
 async def _version(client: Client, args: argparse.Namespace) -> TemplateView:
@@ -381,8 +387,8 @@ def curl_line(node: str, view: TemplateView, *, key: str = "", version: str | No
     from ...clients.connection.url_paths import path_of
     from ...wire.template_parameters import Parameter
 
-    kinds = msgspec.convert(view.parameters, dict[str, Parameter])
-    samples = {name: each.sample() for name, each in kinds.items()}
+    parameters = msgspec.convert(view.parameters, dict[str, Parameter])
+    samples = {name: each.sample() for name, each in parameters.items()}
     body: dict[str, Any] = {"parameters": {k: v for k, v in samples.items() if v is not None}}
     if version:
         body["version"] = version

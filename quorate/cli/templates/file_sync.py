@@ -36,8 +36,10 @@ def add(verbs: Commands) -> None:
     apply = leaf(
         verbs, "apply", run_apply, "store the templates in the files, and make them active"
     )
-    load = leaf(verbs, "import", run_apply, "like `apply`, for files that `export` has written")
-    for parser in (plan, apply, load):
+    import_parser = leaf(
+        verbs, "import", run_apply, "like `apply`, for files that `export` has written"
+    )
+    for parser in (plan, apply, import_parser):
         parser.add_argument(
             "files",
             nargs="+",
@@ -57,7 +59,7 @@ def add(verbs: Commands) -> None:
     plan.add_argument(
         "--exit-code", action="store_true", help=f"exit with {DIFFERS} if something would change"
     )
-    for parser in (apply, load):
+    for parser in (apply, import_parser):
         option(
             parser,
             "--reason",
@@ -83,10 +85,10 @@ def add(verbs: Commands) -> None:
     export.add_argument("folder", metavar="DIR")
 
 
-def _filed(args: argparse.Namespace) -> list[TemplateFile]:
-    if args.prune and (single := [each for each in args.files if not Path(each).is_dir()]):
+def _read_template_files(args: argparse.Namespace) -> list[TemplateFile]:
+    if args.prune and (single_files := [each for each in args.files if not Path(each).is_dir()]):
         raise UsageError(
-            f"--prune is for folders: with the single file {single[0]} it would delete all "
+            f"--prune is for folders: with the single file {single_files[0]} it would delete all "
             "other templates"
         )
     return read_all(args.files)
@@ -94,10 +96,10 @@ def _filed(args: argparse.Namespace) -> list[TemplateFile]:
 
 def run_plan(args: argparse.Namespace) -> int:
     """Runs `quorate templates plan`."""
-    filed = _filed(args)
+    template_files = _read_template_files(args)
     steps = with_client(
         args,
-        lambda client: compute_plan(client, filed, prunes=args.prune, is_draft=args.draft),
+        lambda client: compute_plan(client, template_files, prunes=args.prune, is_draft=args.draft),
     )
     show_plan(args, steps)
     if any(step.does == "refused" for step in steps):
@@ -107,40 +109,40 @@ def run_plan(args: argparse.Namespace) -> int:
 
 def run_apply(args: argparse.Namespace) -> int:
     """Runs `quorate templates apply`."""
-    filed = _filed(args)
-    if args.if_version is not None and (len(filed) > 1 or args.prune or args.planned):
+    template_files = _read_template_files(args)
+    if args.if_version is not None and (len(template_files) > 1 or args.prune or args.planned):
         raise UsageError("--if-version is for one template: for several, use --planned")
-    contents = {each.name: each.content for each in filed}
+    contents = {each.name: each.content for each in template_files}
 
     async def work(client: Client) -> int:
-        steps = await compute_plan(client, filed, prunes=args.prune, is_draft=args.draft)
-        seen = seen_versions(args.planned, steps) if args.planned else {}
+        steps = await compute_plan(client, template_files, prunes=args.prune, is_draft=args.draft)
+        expected_versions = seen_versions(args.planned, steps) if args.planned else {}
         code = _report_refused(steps)
         if args.if_version is not None:
-            seen = dict.fromkeys(contents, args.if_version)
+            expected_versions = dict.fromkeys(contents, args.if_version)
 
         async def store(name: str) -> None:
             step = by_name[name]
             if step.does == "same" and args.if_version is None:
-                _print(args, step, "is unchanged")
+                _print_outcome(args, step, "is unchanged")
                 return
-            await _store(client, args, step, contents[name], seen.get(name) or None)
+            await _store(client, args, step, contents[name], expected_versions.get(name) or None)
 
         async def delete(name: str) -> None:
             await client.templates.delete(name)
-            _print(args, by_name[name], "is deleted")
+            _print_outcome(args, by_name[name], "is deleted")
 
         by_name = {step.name: step for step in steps if step.does != "refused"}
-        stored = [name for name, step in by_name.items() if step.does != "deleted"]
-        code = await do_each("template", stored, store) or code
-        gone = [name for name, step in by_name.items() if step.does == "deleted"]
-        if gone and code:
+        to_store = [name for name, step in by_name.items() if step.does != "deleted"]
+        code = await do_each("template", to_store, store) or code
+        to_delete = [name for name, step in by_name.items() if step.does == "deleted"]
+        if to_delete and code:
             complain(
                 "nothing was deleted, because some templates could not be stored; kept: "
-                f"{', '.join(gone)}"
+                f"{', '.join(to_delete)}"
             )
             return code
-        return await do_each("template", gone, delete) or code
+        return await do_each("template", to_delete, delete) or code
 
     return with_client(args, work)
 
@@ -169,10 +171,10 @@ async def _store(
     else:
         outcome = f"is at version {view.active_version}"
         outcome += f" (was version {step.active_version})" if step.active_version else " (new)"
-    _print(args, step, outcome, view.version, view.active_version)
+    _print_outcome(args, step, outcome, view.version, view.active_version)
 
 
-def _print(
+def _print_outcome(
     args: argparse.Namespace, step: Step, outcome: str, version: int = 0, active: int = 0
 ) -> None:
     data: dict[str, str | int] = {"name": step.name, "does": step.does}
@@ -186,14 +188,14 @@ def run_export(args: argparse.Namespace) -> int:
     folder = Path(args.folder)
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        there = read_all([args.folder]) if any(folder.iterdir()) else []
+        existing_files = read_all([args.folder]) if any(folder.iterdir()) else []
     except UsageError:  # The folder holds no valid set of templates.
-        there = []
-    return with_client(args, lambda client: _export(client, args, folder, there))
+        existing_files = []
+    return with_client(args, lambda client: _export(client, args, folder, existing_files))
 
 
 async def _export(
-    client: Client, args: argparse.Namespace, folder: Path, there: list[TemplateFile]
+    client: Client, args: argparse.Namespace, folder: Path, existing_files: list[TemplateFile]
 ) -> int:
     from msgspec import to_builtins
 
@@ -201,7 +203,7 @@ async def _export(
 
     stored = [] if args.names else await client.templates.list()
     names = args.names or [view.name for view in stored if not view.shared_by]
-    done = dict.fromkeys(("new", "changed", "same"), 0)
+    counts = dict.fromkeys(("new", "changed", "same"), 0)
 
     async def write(name: str) -> None:
         view = await client.templates.get(name)
@@ -212,19 +214,25 @@ async def _export(
             )
         content = content_in(to_builtins(view))
         try:
-            does = write_template(folder, name, content, there)
+            action = write_template(folder, name, content, existing_files)
         except (OSError, ValueError) as error:
             raise QuorateError(str(error)) from None
-        done[does] += 1
+        counts[action] += 1
         if wants_json(args):
-            print_json({"name": name, "does": does})
+            print_json({"name": name, "does": action})
 
     code = await do_each("template", names, write)
     if not wants_json(args):
-        print(f"{folder}: " + ", ".join(f"{count} {does}" for does, count in done.items()))
-    left = [] if args.names else sorted({each.name for each in there if not each.why} - {*names})
-    if left:
-        complain(f"these templates are in {folder}, and not in the cluster: {', '.join(left)}")
+        print(f"{folder}: " + ", ".join(f"{count} {action}" for action, count in counts.items()))
+    only_in_folder = (
+        []
+        if args.names
+        else sorted({each.name for each in existing_files if not each.why} - {*names})
+    )
+    if only_in_folder:
+        complain(
+            f"these templates are in {folder}, and not in the cluster: {', '.join(only_in_folder)}"
+        )
     return code
 
 
@@ -250,18 +258,18 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-async def _why(client: Client, each: TemplateFile) -> str:
+async def _error_message(client: Client, template: TemplateFile) -> str:
     """Returns the error message for an invalid template file. A node's message is preferred,
     because a node can suggest a fix."""
-    if each.content:
-        document = msgspec.json.decode(each.content)
+    if template.content:
+        document = msgspec.json.decode(template.content)
         try:
             await client.templates.plan(
-                each.name, {k: v for k, v in document.items() if k != "name"}
+                template.name, {k: v for k, v in document.items() if k != "name"}
             )
         except ValidationError as error:
-            return f"{each.file}: {error}"
-    return each.why
+            return f"{template.file}: {error}"
+    return template.why
 
 
 async def compute_plan(
@@ -271,47 +279,53 @@ async def compute_plan(
     digests of all templates, so unchanged templates need no further request."""
     import asyncio  # Too slow to import for `--help`.
 
-    sound = {each.name: each for each in filed if not each.why}
-    compared = await client.templates.compare({n: each.digest for n, each in sound.items()})
+    valid = {template.name: template for template in filed if not template.why}
+    compared = await client.templates.compare({n: template.digest for n, template in valid.items()})
     semaphore = asyncio.Semaphore(AT_ONCE)
 
-    async def plan_one(each: TemplateFile) -> Step:
-        details: dict[str, Any] = {"name": each.name, "file": str(each.file), "digest": each.digest}
-        if each.why:
-            return Step(does="refused", error=await _why(client, each), **details)
-        if each.name not in compared.differ:
+    async def plan_one(template: TemplateFile) -> Step:
+        details: dict[str, Any] = {
+            "name": template.name,
+            "file": str(template.file),
+            "digest": template.digest,
+        }
+        if template.why:
+            return Step(does="refused", error=await _error_message(client, template), **details)
+        if template.name not in compared.differ:
             return Step(does="same", **details)
         try:
             async with semaphore:
-                diff = await client.templates.plan(each.name, msgspec.json.decode(each.content))
+                diff = await client.templates.plan(
+                    template.name, msgspec.json.decode(template.content)
+                )
         except Unavailable:
             raise
         except QuorateError as error:
-            return Step(does="refused", error=f"{each.file}: {error}", **details)
-        does = "changed" if diff.before else "new"
+            return Step(does="refused", error=f"{template.file}: {error}", **details)
+        action = "changed" if diff.before else "new"
         if diff.before == diff.after != 0 or (is_draft and diff.after):
-            does = "same"
+            action = "same"
         return Step(
-            does=does, active_version=diff.active_version, version=diff.after,
+            does=action, active_version=diff.active_version, version=diff.after,
             changes=diff.changes if diff.before else [], **details,
         )  # fmt: skip
 
     steps = list(await asyncio.gather(*map(plan_one, filed)))
     if prunes:
-        named = {each.name for each in filed}
-        gone = [name for name in compared.others if name not in named]
-        _require_overlap(steps, gone)
-        steps += [Step(name=name, does="deleted") for name in gone]
+        defined_names = {template.name for template in filed}
+        to_delete = [name for name in compared.others if name not in defined_names]
+        _require_overlap(steps, to_delete)
+        steps += [Step(name=name, does="deleted") for name in to_delete]
     return steps
 
 
-def _require_overlap(steps: Sequence[Step], gone: Sequence[str]) -> None:
+def _require_overlap(steps: Sequence[Step], to_delete: Sequence[str]) -> None:
     """Raises UsageError if --prune would delete templates and the folder contains none of the
     stored templates. The user has then probably named the wrong folder."""
-    if gone and not any(step.does in ("changed", "same", "refused") for step in steps):
+    if to_delete and not any(step.does in ("changed", "same", "refused") for step in steps):
         raise UsageError(
-            f"--prune was refused, because none of the {len(gone)} stored templates is in this "
-            "folder, so it may be the wrong one: nothing was changed"
+            f"--prune was refused, because none of the {len(to_delete)} stored templates is in "
+            "this folder, so it may be the wrong one: nothing was changed"
         )
 
 
@@ -327,26 +341,30 @@ def show_plan(args: argparse.Namespace, steps: Sequence[Step]) -> None:
         for line in changed_lines(step.changes):
             print(f"    {line}")
     counts = Counter(step.does for step in steps)
-    print(", ".join(f"{counts[does]} {does}" for does in MARKS if counts[does] or does == "same"))
+    print(
+        ", ".join(
+            f"{counts[action]} {action}" for action in MARKS if counts[action] or action == "same"
+        )
+    )
 
 
 def _describe(step: Step) -> str:
     if step.does == "refused":
         return step.error
     if step.does == "changed":
-        to = f"back to version {step.version}" if step.version else "a new version"
-        return f"{to}; version {step.active_version} is active (--if-version)"
+        target = f"back to version {step.version}" if step.version else "a new version"
+        return f"{target}; version {step.active_version} is active (--if-version)"
     return step.does
 
 
 def changed_lines(changes: Sequence[FieldChange]) -> Iterator[str]:
     """Yields a diff line for each changed, added or removed field: `~ /job/priority: 5 -> 3`."""
-    for each in changes:
-        if each.before is None or each.after is None:
-            mark, value = ("+", each.after) if each.before is None else ("-", each.before)
-            yield f"{mark} {each.field}: {_short(value)}"
+    for change in changes:
+        if change.before is None or change.after is None:
+            mark, value = ("+", change.after) if change.before is None else ("-", change.before)
+            yield f"{mark} {change.field}: {_short(value)}"
         else:
-            yield f"~ {each.field}: {_short(each.before)} -> {_short(each.after)}"
+            yield f"~ {change.field}: {_short(change.before)} -> {_short(change.after)}"
 
 
 def _short(value: Any) -> str:
@@ -358,23 +376,23 @@ def seen_versions(path: str, steps: Sequence[Step]) -> Mapping[str, int]:
     """Checks the steps against a saved plan, and returns the active version of each template.
     Raises UsageError if the changes differ from that plan."""
     try:
-        shown = msgspec.json.Decoder(Step).decode_lines(Path(path).read_bytes())
+        saved_steps = msgspec.json.Decoder(Step).decode_lines(Path(path).read_bytes())
     except (OSError, msgspec.MsgspecError) as error:
         raise UsageError(
             f"--planned {path}: expected the output of `plan --json`: {error}"
         ) from None
-    seen = {step.name: step for step in shown}
+    saved_by_name = {step.name: step for step in saved_steps}
     for step in steps:
         if step.does in ("same", "refused"):
             continue
-        before = seen.get(step.name)
-        if before is None or (before.digest, before.does == "deleted") != (
+        saved = saved_by_name.get(step.name)
+        if saved is None or (saved.digest, saved.does == "deleted") != (
             step.digest, step.does == "deleted",
         ):  # fmt: skip
             raise UsageError(f"template {step.name} differs from the plan in {path}: plan again")
-        if before.active_version != step.active_version:
+        if saved.active_version != step.active_version:
             raise UsageError(
-                f"template {step.name} was at version {before.active_version} in {path}, and is at "
+                f"template {step.name} was at version {saved.active_version} in {path}, and is at "
                 f"{step.active_version}: somebody else has changed it, so plan again"
             )
     return {step.name: step.active_version for step in steps}
@@ -405,15 +423,20 @@ class TemplateFile(NamedTuple):
 def read_all(paths: Sequence[str]) -> list[TemplateFile]:
     """Reads the templates in files and folders, each folder in name order. Raises UsageError if
     there are none, or if two files define the same template."""
-    found = [each for path in paths for file in _files(Path(path)) for each in _read(file)]
-    if not found:
+    templates = [
+        template for path in paths for file in _files(Path(path)) for template in _read(file)
+    ]
+    if not templates:
         raise UsageError(f"no file of {', '.join(paths)} holds a template")
-    seen: dict[str, Path] = {}
-    for each in found:
-        if each.name in seen and not each.why:
-            raise UsageError(f"{seen[each.name]} and {each.file} both define template {each.name}")
-        seen[each.name] = each.file
-    return found
+    file_by_name: dict[str, Path] = {}
+    for template in templates:
+        if template.name in file_by_name and not template.why:
+            raise UsageError(
+                f"{file_by_name[template.name]} and {template.file} both define template "
+                f"{template.name}"
+            )
+        file_by_name[template.name] = template.file
+    return templates
 
 
 def _files(path: Path) -> Iterator[Path]:
@@ -432,13 +455,13 @@ def _read(file: Path) -> Iterator[TemplateFile]:
     except UsageError as error:
         yield TemplateFile(file.stem, file, why=str(error))
         return
-    for each in document if isinstance(document, list) else [document]:
-        name = str(each.get("name") or file.stem) if isinstance(each, dict) else file.stem
+    for entry in document if isinstance(document, list) else [document]:
+        name = str(entry.get("name") or file.stem) if isinstance(entry, dict) else file.stem
         try:
-            content = content_in(each)
+            content = content_in(entry)
             yield TemplateFile(name, file, content, digest_of(content))
         except msgspec.ValidationError as error:
-            yield TemplateFile(name, file, msgspec.json.encode(each), why=f"{file}: {error}")
+            yield TemplateFile(name, file, msgspec.json.encode(entry), why=f"{file}: {error}")
         except (msgspec.MsgspecError, ValueError) as error:
             yield TemplateFile(name, file, why=f"{file}: {error}")
 
@@ -456,8 +479,8 @@ def content_in(document: Any) -> bytes:
         }
         document = {**extras, document["kind"]: document["definition"]}
     request = msgspec.json.decode(msgspec.json.encode(document), type=TemplateContent)
-    if (broken := request.RULES.broken(request)) is not None:
-        raise ValueError(": ".join(filter(None, broken)))
+    if (violation := request.RULES.broken(request)) is not None:
+        raise ValueError(": ".join(filter(None, violation)))
     return content_of(request)
 
 
@@ -483,24 +506,24 @@ def write_template(folder: Path, name: str, content: bytes, there: Sequence[Temp
     """Writes a template to its existing file or a new one, and returns "new", "changed" or "same".
     `there` lists the templates in the folder. Raises ValueError if that would overwrite other
     content or change the file's format."""
-    before = next((each for each in there if each.name == name and not each.why), None)
-    if before is None:
+    existing = next((each for each in there if each.name == name and not each.why), None)
+    if existing is None:
         file = folder / file_of(name)
         if file.exists():
             raise ValueError(
                 f"the template cannot be exported, because {file} exists and holds something "
                 "else: that file was not overwritten"
             )
-    elif before.digest == digest_of(content):
+    elif existing.digest == digest_of(content):
         return "same"
     else:
-        file = before.file
-        is_alone = sum(each.file == file for each in there) == 1
-        if file.suffix.lower() != ".json" or not is_alone:
+        file = existing.file
+        is_only_template = sum(each.file == file for each in there) == 1
+        if file.suffix.lower() != ".json" or not is_only_template:
             raise ValueError(
                 f"the file {file} has a different definition of the template, and the export "
                 "cannot update it, because it is not JSON or holds other templates too: remove "
                 "the template from that file and export again"
             )
     file.write_text(text_of(name, content), encoding="utf-8", newline="\n")
-    return "new" if before is None else "changed"
+    return "new" if existing is None else "changed"

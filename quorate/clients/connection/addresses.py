@@ -26,18 +26,26 @@ MEMBERS_MAX = 64  # as many as a cluster can have
 GENERATION_SECONDS = 300.0
 
 
-_STRAY = re.compile(r"[\s;,\"'<>?#]|(?<!:)//")  # Signs of a list or of prose instead of one URL.
+_INVALID_URL_PART = re.compile(
+    r"[\s;,\"'<>?#]|(?<!:)//"
+)  # Signs of a list or of prose instead of one URL.
 
 
 def is_url(text: str) -> bool:
     """Returns whether `text` is a usable node URL. An unusable one would be retried in vain."""
     try:
         parts = urlsplit(text)
-        has_place = parts.hostname and parts.port != 0
+        has_host = parts.hostname and parts.port != 0
     except ValueError:  # The port is invalid.
         return False
-    is_known = parts.scheme in ("http", "https", "ws", "wss", "tcp")  # all are asked over HTTP
-    return bool(has_place and is_known and not _STRAY.search(text))
+    is_known_scheme = parts.scheme in (
+        "http",
+        "https",
+        "ws",
+        "wss",
+        "tcp",
+    )  # all are asked over HTTP
+    return bool(has_host and is_known_scheme and not _INVALID_URL_PART.search(text))
 
 
 P = ParamSpec("P")
@@ -64,12 +72,14 @@ class Addresses:
         self._lock = threading.RLock()
         self.nodes = list(configured)  # The usable URLs. Other code may append to this list.
         self._configured = frozenset(configured)
-        self._named: dict[str, str] = {}  # Member id -> base URL, as last reported.
+        self._member_urls: dict[str, str] = {}  # Member id -> base URL, as last reported.
         self._avoided: dict[str, tuple[float, float]] = {}  # URL -> (end, length) of its backoff.
-        self._left_at: dict[str, float] = {}
+        self._failed_at: dict[str, float] = {}
         self.prefers_members = False  # Set when a configured address led to another cell.
         self._generation = 0  # The highest that a node has reported. Each failover raises it.
-        self._doubted_at: float | None = None  # Since when that generation has not been found.
+        self._generation_missing_since: float | None = (
+            None  # Since when that generation has not been found.
+        )
         self.superseded: frozenset[str] = frozenset()  # The nodes of earlier generations.
 
     # -- what the cluster tells ------------------------------------------------------------------
@@ -81,33 +91,33 @@ class Addresses:
         """Records a member list like `learn`, together with its generation (number of failovers).
         Returns False and ignores the list if a later generation is known. Members that a failover
         has replaced are no longer used, even if they were configured."""
-        self._doubt_generation(now)
-        before = {*self._named.values()}
+        self._expire_generation(now)
+        previous_urls = {*self._member_urls.values()}
         if generation < self._generation:
-            self._supersede({url for _, url in members if url} - before)
+            self._supersede({url for _, url in members if url} - previous_urls)
             return False
         self.learn(members, teller)
-        current = {*self._named.values()}
-        self._readmit(current)
+        current_urls = {*self._member_urls.values()}
+        self._readmit(current_urls)
         if generation > self._generation:
-            self._supersede(before - current - {teller})
-        self._generation, self._doubted_at = generation, None
+            self._supersede(previous_urls - current_urls - {teller})
+        self._generation, self._generation_missing_since = generation, None
         return True
 
     def _supersede(self, urls: set[str]) -> None:
-        if rest := [node for node in self.nodes if node not in urls]:
-            self.nodes[:] = rest
+        if remaining := [node for node in self.nodes if node not in urls]:
+            self.nodes[:] = remaining
             self.superseded |= urls
 
     def _readmit(self, urls: Iterable[str]) -> None:
-        back = self.superseded.intersection(urls)
-        self.superseded -= back
-        self.nodes += sorted((back & self._configured) - {*self.nodes})
+        readmitted = self.superseded.intersection(urls)
+        self.superseded -= readmitted
+        self.nodes += sorted((readmitted & self._configured) - {*self.nodes})
 
-    def _doubt_generation(self, now: float) -> None:
-        if self._doubted_at is None:
-            self._doubted_at = now
-        elif now - self._doubted_at > GENERATION_SECONDS:
+    def _expire_generation(self, now: float) -> None:
+        if self._generation_missing_since is None:
+            self._generation_missing_since = now
+        elif now - self._generation_missing_since > GENERATION_SECONDS:
             self._generation = 0
             self._readmit(self.superseded)
 
@@ -115,19 +125,21 @@ class Addresses:
     def learn(self, members: Iterable[tuple[str, str | None]], teller: str) -> None:
         """Records the member list that the node at `teller` reported. A member without a URL keeps
         its previous one. An empty list is ignored."""
-        named = {}
+        member_urls = {}
         for member_id, url in list(members)[:MEMBERS_MAX]:
-            known = _reachable(url, teller) if url else self._named.get(member_id)
-            if known is not None:
-                named[member_id] = known
-        if not named:
+            member_url = _usable_url(url, teller) if url else self._member_urls.get(member_id)
+            if member_url is not None:
+                member_urls[member_id] = member_url
+        if not member_urls:
             return
-        gone = {*self._named.values()} - {*named.values()} - self._configured
-        self._named = named
-        self.nodes[:] = [node for node in self.nodes if node not in gone]
-        known_urls = {*self.nodes, *named.values()}
-        self._avoided = {url: why for url, why in self._avoided.items() if url in known_urls}
-        self._left_at = {url: at for url, at in self._left_at.items() if url in known_urls}
+        removed_urls = {*self._member_urls.values()} - {*member_urls.values()} - self._configured
+        self._member_urls = member_urls
+        self.nodes[:] = [node for node in self.nodes if node not in removed_urls]
+        known_urls = {*self.nodes, *member_urls.values()}
+        self._avoided = {
+            url: backoff for url, backoff in self._avoided.items() if url in known_urls
+        }
+        self._failed_at = {url: at for url, at in self._failed_at.items() if url in known_urls}
 
     @_synchronized
     def unproven(self, now: float, *, is_news: bool = True) -> list[tuple[str, str]]:
@@ -135,14 +147,14 @@ class Addresses:
         `is_news` is set, members that failed recently are left out."""
         return [
             (member_id, url)
-            for member_id, url in self._named.items()
+            for member_id, url in self._member_urls.items()
             if url not in self.nodes and (is_news or not self._is_avoided(url, now))
         ]
 
     @_synchronized
     def prove(self, member_id: str, url: str) -> None:
         """Makes `url` usable, after the node there has identified itself as this member."""
-        if self._named.get(member_id) == url and url not in self.nodes:
+        if self._member_urls.get(member_id) == url and url not in self.nodes:
             self.nodes.append(url)
 
     # -- whom to ask -----------------------------------------------------------------------------
@@ -154,7 +166,7 @@ class Addresses:
         proxy or a load balancer was configured, that address is preferred while it works,
         unless it only forwards to another cell.
         """
-        members = self._named.values()
+        members = self._member_urls.values()
         if self.prefers_members and node in members:
             return True
         if len(self._configured) == 1 or self._configured.isdisjoint(members):
@@ -175,12 +187,12 @@ class Addresses:
     @_synchronized
     def record_failure(self, node: str, now: float, *, is_silent: bool) -> None:
         """Records that `node` refused a request or, if `is_silent`, did not respond."""
-        self._left_at[node] = now
-        self._doubt_generation(now)
-        until, before_seconds = self._avoided.get(node, (0.0, AVOID_SECONDS / 2))
+        self._failed_at[node] = now
+        self._expire_generation(now)
+        until, previous_backoff = self._avoided.get(node, (0.0, AVOID_SECONDS / 2))
         if is_silent and now >= until:  # many requests may have failed together
-            pause_seconds = min(2 * before_seconds, AVOID_MAX_SECONDS)
-            self._avoided[node] = (now + pause_seconds, pause_seconds)
+            backoff_seconds = min(2 * previous_backoff, AVOID_MAX_SECONDS)
+            self._avoided[node] = (now + backoff_seconds, backoff_seconds)
 
     @_synchronized
     def in_turn(self, now: float, nodes: Iterable[str] = ()) -> list[str]:
@@ -188,45 +200,45 @@ class Addresses:
         ordered round-robin, so that every node gets tried during an outage."""
 
         def order(node: str) -> tuple[bool, float, bool]:
-            left_at = self._left_at.get(node, -TROUBLE_SECONDS)
-            recently = left_at if now - left_at < TROUBLE_SECONDS else -TROUBLE_SECONDS
-            return self._is_avoided(node, now), recently, not self.is_preferred(node)
+            failed_at = self._failed_at.get(node, -TROUBLE_SECONDS)
+            recent_failure_at = failed_at if now - failed_at < TROUBLE_SECONDS else -TROUBLE_SECONDS
+            return self._is_avoided(node, now), recent_failure_at, not self.is_preferred(node)
 
         return sorted(nodes or self.nodes, key=order)
 
     @_synchronized
     def any(self, now: float) -> str:
         """Returns a random healthy node, for requests that any node can serve."""
-        good = [n for n in self.nodes if self.is_preferred(n) and not self._is_avoided(n, now)]
-        return random.choice(good) if good else self.in_turn(now)[0]
+        healthy = [n for n in self.nodes if self.is_preferred(n) and not self._is_avoided(n, now)]
+        return random.choice(healthy) if healthy else self.in_turn(now)[0]
 
     def _is_avoided(self, node: str, now: float) -> bool:
         until, _ = self._avoided.get(node, (0.0, 0.0))
         return now < until
 
 
-def _reachable(url: str, teller: str) -> str | None:
+def _usable_url(url: str, reporter_url: str) -> str | None:
     """Returns a member's normalised URL, or None if this client must not use it.
 
     Nodes advertise the same URL to everybody. A loopback URL from a remote node is useless, and a
     client that uses TLS through a proxy must not switch to plain HTTP.
     """
     try:
-        advertised, asked = urlsplit(url), urlsplit(teller)
+        advertised, reporter = urlsplit(url), urlsplit(reporter_url)
         host, port = advertised.hostname, advertised.port
     except ValueError:
         return None
-    is_plain = not (
+    is_base_url = not (
         advertised.username or advertised.path.strip("/") or advertised.query or advertised.fragment
     )
-    if advertised.scheme != asked.scheme or not host or not port or not is_plain:
+    if advertised.scheme != reporter.scheme or not host or not port or not is_base_url:
         return None
-    if _is_special(host) and not _is_special(asked.hostname or ""):
+    if _is_machine_relative(host) and not _is_machine_relative(reporter.hostname or ""):
         return None
     return f"{advertised.scheme}://{advertised.netloc}"
 
 
-def _is_special(host: str) -> bool:
+def _is_machine_relative(host: str) -> bool:
     """Returns whether `host` is machine-relative, such as a loopback or link-local address."""
     try:
         address = ipaddress.ip_address(host)

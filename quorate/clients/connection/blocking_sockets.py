@@ -44,13 +44,13 @@ EARLY_ANSWER_SECONDS = 0.5
 class Connection:
     """A blocking HTTP/1.1 connection to a node, which sends one request at a time."""
 
-    __slots__ = ("_poll", "_seconds", "parser", "socket", "used_at")
+    __slots__ = ("_poll", "_timeout_seconds", "parser", "socket", "used_at")
 
     def __init__(self, opened: socket.socket) -> None:
         self.socket = opened
         self.parser = ResponseParser()
         self.used_at = 0.0
-        self._seconds = -1.0
+        self._timeout_seconds = -1.0
         self._poll = select.poll() if hasattr(select, "poll") else None
         if self._poll is not None:
             self._poll.register(opened, select.POLLIN)
@@ -66,28 +66,28 @@ class Connection:
 
     def exchange(self, request: bytes, seconds: float, deadline: float, bytes_max: int) -> Answer:
         """Sends a request and reads its response. Raises OSError and ValueError."""
-        if abs(seconds - self._seconds) > SLACK_SECONDS:
-            self._allow(seconds)
+        if abs(seconds - self._timeout_seconds) > SLACK_SECONDS:
+            self._set_timeout(seconds)
         try:
             self.socket.sendall(request)
         except (ConnectionError, ssl.SSLError):
             # A server may refuse a large body and close the connection before it has read it all.
             self.parser.is_reusable = False
-            self._allow(EARLY_ANSWER_SECONDS)
+            self._set_timeout(EARLY_ANSWER_SECONDS)
         else:
             if len(request) > RECEIVE_BYTES:
-                self._allow(deadline - monotonic())
-        while (answer := self.parser.feed(data := self.socket.recv(RECEIVE_BYTES))) is None:
+                self._set_timeout(deadline - monotonic())
+        while (response := self.parser.feed(data := self.socket.recv(RECEIVE_BYTES))) is None:
             bytes_max -= len(data)
             if bytes_max < 0:
                 raise ValueError("the node's response is too long")
-            self._allow(deadline - monotonic())
-        return answer
+            self._set_timeout(deadline - monotonic())
+        return response
 
-    def _allow(self, seconds: float) -> None:
+    def _set_timeout(self, seconds: float) -> None:
         if seconds <= 0:
             raise TimeoutError("the request timed out")
-        self._seconds = seconds
+        self._timeout_seconds = seconds
         self.socket.settimeout(seconds)
 
 
@@ -95,7 +95,7 @@ class SocketPool:
     """The connection pool of one client, for any number of threads and forked processes."""
 
     def __init__(self, credentials: Credentials, answer_bytes_max: int = sys.maxsize) -> None:
-        self._answer_bytes_max = answer_bytes_max
+        self._response_bytes_max = answer_bytes_max
         self._credentials = credentials
         self._idle: dict[str, deque[Connection]] = {}  # By node, the most recently used last.
         self.busy: set[Connection] = set()
@@ -119,18 +119,20 @@ class SocketPool:
         for _ in range(REDIRECTS_MAX):
             origin = origin_of(node)
             request = origin.request(method, target, head, key, body)
-            answer = self._exchange(node, origin, request, timeout)
-            if answer.status not in REDIRECTS or "Location" not in answer.headers:
-                return answer
-            here = URL(node + target, encoded=True)
-            there = _redirected(here, answer.headers["Location"])
+            response = self._exchange(node, origin, request, timeout)
+            if response.status not in REDIRECTS or "Location" not in response.headers:
+                return response
+            current_url = URL(node + target, encoded=True)
+            redirect_url = _redirect_url(current_url, response.headers["Location"])
             if key is not None:
-                require_same_host(here, there)
-            if answer.status == 303 or (answer.status < 303 and method == "POST"):
+                require_same_host(current_url, redirect_url)
+            if response.status == 303 or (response.status < 303 and method == "POST"):
                 method, body = "GET", None
-            if there.origin() == here.origin():
-                there = there.with_user(here.user).with_password(here.password)
-            node, target = str(there.with_path("")).rstrip("/"), there.raw_path_qs
+            if redirect_url.origin() == current_url.origin():
+                redirect_url = redirect_url.with_user(current_url.user).with_password(
+                    current_url.password
+                )
+            node, target = str(redirect_url.with_path("")).rstrip("/"), redirect_url.raw_path_qs
         raise AnswerLostError(
             f"the request was redirected {REDIRECTS_MAX} times, which is the limit: check the "
             "node's address and any proxy"
@@ -144,25 +146,25 @@ class SocketPool:
         idle = self._idle.get(node)
         if idle is None:
             idle = self._idle.setdefault(node, deque())
-        connection = _take(idle, now)
+        connection = _take_usable(idle, now)
         if connection is None:
             connection = self._open(origin, min(timeout.connect, seconds))
             seconds = deadline - monotonic()
         self.busy.add(connection)
-        is_kept = False
+        is_reusable = False
         try:
             if self._is_closed:
                 raise ClosedMeanwhile
-            answer = connection.exchange(request, seconds, deadline, self._answer_bytes_max)
-            is_kept = connection.parser.is_reusable and len(idle) < IDLE_MAX
-            return answer
+            response = connection.exchange(request, seconds, deadline, self._response_bytes_max)
+            is_reusable = connection.parser.is_reusable and len(idle) < IDLE_MAX
+            return response
         except (OSError, ValueError) as error:
             if self._is_closed:
                 raise ClosedMeanwhile from None
             raise AnswerLostError(str(error) or type(error).__name__) from error
         finally:
             self.busy.discard(connection)
-            if is_kept and not self._is_closed:
+            if is_reusable and not self._is_closed:
                 connection.used_at = monotonic()
                 idle.append(connection)
             else:  # Also after an interrupt: the next request must not read this one's response.
@@ -173,17 +175,17 @@ class SocketPool:
         try:
             if origin.is_tls and self._tls is None:
                 self._tls = ssl.create_default_context()
-            opened = socket.create_connection((origin.host, origin.port), max(seconds, 0.001))
+            sock = socket.create_connection((origin.host, origin.port), max(seconds, 0.001))
             try:
-                opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if origin.is_tls and self._tls is not None:
-                    opened = self._tls.wrap_socket(opened, server_hostname=origin.host.rstrip("."))
+                    sock = self._tls.wrap_socket(sock, server_hostname=origin.host.rstrip("."))
             except BaseException:
-                opened.close()
+                sock.close()
                 raise
         except (OSError, UnicodeError) as error:
             raise NotConnectedError(str(error) or type(error).__name__) from error
-        return Connection(opened)
+        return Connection(sock)
 
     def _forget_parent(self) -> None:
         """Drops the connections inherited through a fork. They stay open in the parent."""
@@ -202,7 +204,7 @@ class SocketPool:
                 socket.socket.shutdown(connection.socket, socket.SHUT_RDWR)
 
 
-def _take(idle: deque[Connection], now: float) -> Connection | None:
+def _take_usable(idle: deque[Connection], now: float) -> Connection | None:
     while True:
         try:
             connection = idle.pop()
@@ -220,11 +222,11 @@ def _close_idle(pools: dict[str, deque[Connection]], used_before: float = float(
                 idle.popleft().socket.close()
 
 
-def _redirected(here: URL, location: str) -> URL:
+def _redirect_url(current_url: URL, location: str) -> URL:
     with suppress(ValueError):
-        there = here.join(URL(location))
-        if there.scheme in ("http", "https") and there.host:
-            return there
+        redirect_url = current_url.join(URL(location))
+        if redirect_url.scheme in ("http", "https") and redirect_url.host:
+            return redirect_url
     raise AnswerLostError(
         f"the request was redirected to {location[:100]!r}, which is not an HTTP URL"
     )

@@ -32,16 +32,20 @@ class Credentials:
         file = bare(os.environ.get("QUORATE_KEY_FILE", ""))
         self._file = Path(file).expanduser() if file and not self._key else None
         self._checked_at = 0.0
-        self._read: tuple[float, int] | None = None  # The file's modification time and size.
+        self._file_signature: tuple[float, int] | None = (
+            None  # The file's modification time and size.
+        )
         self._cell = bare(os.environ.get("QUORATE_CELL", ""))
         if self._key is not None:
-            self._key = self._in_cell(_checked(self._key, "the value of key= or QUORATE_KEY"))
+            self._key = self._with_cell(
+                _validated_key(self._key, "the value of key= or QUORATE_KEY")
+            )
         elif self._file is not None:
             self._reload()
         elif self._cell:
             raise ValueError("Choosing a cell needs an API key. Set QUORATE_KEY as well.")
 
-    def _in_cell(self, key: str) -> str:
+    def _with_cell(self, key: str) -> str:
         if not self._cell or "@" in key:
             return key
         if not re.fullmatch("[a-z0-9_-]{1,40}", self._cell):
@@ -57,7 +61,7 @@ class Credentials:
         """Directs all further requests to `cell`, unless a cell was already chosen."""
         if self._key is not None and not self.cell:
             self._cell = cell
-            self._key = self._in_cell(self._key)
+            self._key = self._with_cell(self._key)
 
     @property
     def file(self) -> Path | None:
@@ -75,10 +79,12 @@ class Credentials:
         assert self._file is not None
         self._checked_at = time.monotonic()
         try:
-            facts = self._file.stat()
-            if self._read != (facts.st_mtime, facts.st_size):
-                self._key = self._in_cell(_checked(_text_of(self._file), str(self._file)))
-                self._read = facts.st_mtime, facts.st_size
+            stat = self._file.stat()
+            if self._file_signature != (stat.st_mtime, stat.st_size):
+                self._key = self._with_cell(
+                    _validated_key(_read_key_file(self._file), str(self._file))
+                )
+                self._file_signature = stat.st_mtime, stat.st_size
         except OSError as error:
             raise ValueError(
                 f"the API key file {str(self._file)!r} cannot be read ({error.strerror}): check "
@@ -97,15 +103,15 @@ class Credentials:
             request.headers[KEY_HEADER] = key
         else:
             request.headers["Authorization"] = f"Bearer {key}"
-        answer = await handler(request)
-        if answer.status in (301, 302, 303, 307, 308):
+        response = await handler(request)
+        if response.status in (301, 302, 303, 307, 308):
             try:
-                there = request.url.join(URL(answer.headers.get("Location", "")))
-                require_same_host(request.url, there)
+                redirect_url = request.url.join(URL(response.headers.get("Location", "")))
+                require_same_host(request.url, redirect_url)
             except aiohttp.ClientError:
-                answer.close()
+                response.close()
                 raise
-        return answer
+        return response
 
 
 def is_refused(status: int, headers: Mapping[str, str] | None) -> bool:
@@ -123,18 +129,18 @@ def require_same_host(here: URL, there: URL) -> None:
         )
 
 
-def _text_of(file: Path) -> str:
+def _read_key_file(file: Path) -> str:
     try:
         return bare(decode_secret(file.read_bytes()))
     except ValueError:
         return ""
 
 
-def _checked(text: str, what: str) -> str:
+def _validated_key(text: str, source: str) -> str:
     key = text.strip()
     if not key or not key.isascii() or not key.isprintable() or " " in key:
         raise ValueError(
-            f"{what} holds no API key in a valid format: use the key that `quorate access create` "
-            "printed"
+            f"{source} holds no API key in a valid format: use the key that `quorate access "
+            "create` printed"
         )
     return key

@@ -20,24 +20,24 @@ class PerLoop(Generic[T]):
     def __init__(self, make: Callable[[], T], retire: Callable[[T], None] = lambda _: None) -> None:
         self._make = make
         self._retire = retire
-        self._owned: dict[asyncio.AbstractEventLoop, T] = {}
+        self._by_loop: dict[asyncio.AbstractEventLoop, T] = {}
         self._lock = threading.Lock()
 
     def get(self) -> T:
         """Returns the running loop's value, and creates it if necessary."""
         loop = asyncio.get_running_loop()
-        found = self._owned.get(loop)
-        if found is None:
+        value = self._by_loop.get(loop)
+        if value is None:
             with self._lock:
-                gone = [other for other in self._owned if other.is_closed()]
-                retired = [self._owned.pop(other) for other in gone]
-                found = self._owned[loop] = self._make()
+                closed_loops = [other for other in self._by_loop if other.is_closed()]
+                retired = [self._by_loop.pop(other) for other in closed_loops]
+                value = self._by_loop[loop] = self._make()
             for item in retired:
                 self._retire(item)
-        return found
+        return value
 
     def take_all(self) -> list[tuple[asyncio.AbstractEventLoop, T]]:
         """Removes and returns all (loop, value) pairs."""
         with self._lock:
-            owned, self._owned = self._owned, {}
-        return list(owned.items())
+            by_loop, self._by_loop = self._by_loop, {}
+        return list(by_loop.items())

@@ -32,7 +32,7 @@ class FastClientConnection(asyncio.Protocol):
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._parser = ResponseParser()
-        self._answer: asyncio.Future[Answer] | None = None  # to the request under way
+        self._response_future: asyncio.Future[Answer] | None = None  # to the request under way
         self.used_at = 0.0
         self._deadline = 0.0
         # The timeout timer outlives its request, so that the next request can reuse it.
@@ -47,45 +47,45 @@ class FastClientConnection(asyncio.Protocol):
         connection is closed."""
         assert self._transport is not None
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[Answer] = loop.create_future()
-        self._answer, self._deadline = answer, loop.time() + seconds
+        response: asyncio.Future[Answer] = loop.create_future()
+        self._response_future, self._deadline = response, loop.time() + seconds
         if self._timer is None or self._timer.when() > self._deadline:
             self._set_timer(self._deadline)
         self._transport.write(request)
         try:
-            return await answer
+            return await response
         except BaseException:  # This includes cancellation.
             self.close()
             raise
         finally:
-            self._answer = None
+            self._response_future = None
 
     def _set_timer(self, deadline: float) -> None:
         self._cancel_timer()
-        self._timer = asyncio.get_running_loop().call_at(deadline, self._end_if_late)
+        self._timer = asyncio.get_running_loop().call_at(deadline, self._check_deadline)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _end_if_late(self) -> None:
+    def _check_deadline(self) -> None:
         self._timer = None
-        if self._answer is None:
+        if self._response_future is None:
             return
         if asyncio.get_running_loop().time() < self._deadline:
             self._set_timer(self._deadline)
         else:
-            self._lose(TimeoutError())
+            self._fail_request(TimeoutError())
 
     def close(self) -> None:
         if self._transport is not None:
             with suppress(RuntimeError):  # its loop has ended, and the connection with it
                 self._transport.close()
 
-    def _lose(self, error: Exception) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(error)
+    def _fail_request(self, error: Exception) -> None:
+        if self._response_future is not None and not self._response_future.done():
+            self._response_future.set_exception(error)
 
     # -- asyncio ---------------------------------------------------------------------------------
 
@@ -96,30 +96,30 @@ class FastClientConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self._cancel_timer()
-        self._lose(
+        self._fail_request(
             AnswerLostError(str(error or "the connection was closed before the node responded"))
         )
 
     def data_received(self, data: bytes) -> None:
-        if self._answer is None or self._answer.done():
+        if self._response_future is None or self._response_future.done():
             self.close()  # The data is unsolicited.
             return
         try:
-            answer = self._parser.feed(data)
+            response = self._parser.feed(data)
         except ValueError as error:
-            self._lose(NotPlainError(str(error)))
+            self._fail_request(NotPlainError(str(error)))
             return
-        if answer is None:
+        if response is None:
             return
-        if answer.status in REDIRECTS:
-            self._lose(
+        if response.status in REDIRECTS:
+            self._fail_request(
                 NotPlainError(
                     "the node redirected the request, and the client's fast-path connection does "
                     "not follow redirects"
                 )
             )
             return
-        self._answer.set_result(answer)
+        self._response_future.set_result(response)
         if not self._parser.is_reusable:
             self.close()
 
@@ -131,9 +131,9 @@ class FastConnectionPool:
         self._credentials = credentials
         self._node = ""  # The node that last accepted a submission through aiohttp.
         self._tls: ssl.SSLContext | None = None
-        self._avoided: dict[str, float] = {}  # Node -> end of the time to avoid it.
+        self._avoided_until: dict[str, float] = {}  # Node -> end of the time to avoid it.
         self._idle: list[FastClientConnection] = []  # the one used last at the end
-        self._asking: set[FastClientConnection] = set()
+        self._busy: set[FastClientConnection] = set()
         self._timer: asyncio.TimerHandle | None = None  # The timer that closes idle connections.
 
     def answered(self, node: str, headers: Mapping[str, str]) -> None:
@@ -141,8 +141,8 @@ class FastConnectionPool:
         if node == self._node or "Content-Length" not in headers:
             return
         now = asyncio.get_running_loop().time()
-        if now >= self._avoided.get(node, now):
-            self._leave(self._node)
+        if now >= self._avoided_until.get(node, now):
+            self._stop_using(self._node)
             self._node = node
 
     async def ask(
@@ -156,26 +156,26 @@ class FastConnectionPool:
     ) -> Answer | None:
         """Sends a request. Returns None, without sending, if the caller must use aiohttp instead.
         Raises AnswerLostError and TimeoutError."""
-        is_crowded = len(self._asking) >= CONNECTIONS_MAX
-        if node != self._node or is_crowded or len(body or b"") > BODY_BYTES_MAX:
+        is_full = len(self._busy) >= CONNECTIONS_MAX
+        if node != self._node or is_full or len(body or b"") > BODY_BYTES_MAX:
             return None
         request = origin_of(node).request(method, target, head, self._credentials.key(), body)
         connection = self._take_idle() or FastClientConnection()
-        self._asking.add(connection)
+        self._busy.add(connection)
         try:
             if not connection.is_open and not await self._open(connection, node):
                 return None
-            answer = await connection.ask(request, seconds)
+            response = await connection.ask(request, seconds)
         except NotPlainError:
             self._avoid(node)
             raise
         except (AnswerLostError, TimeoutError):
-            self._leave(node)
+            self._stop_using(node)
             raise
         finally:
-            self._asking.discard(connection)
-        self._keep(connection, node)
-        return answer
+            self._busy.discard(connection)
+        self._release(connection, node)
+        return response
 
     def _take_idle(self) -> FastClientConnection | None:
         while self._idle:
@@ -184,7 +184,7 @@ class FastConnectionPool:
                 return connection
         return None
 
-    def _keep(self, connection: FastClientConnection, node: str) -> None:
+    def _release(self, connection: FastClientConnection, node: str) -> None:
         if node != self._node:
             connection.close()
             return
@@ -211,10 +211,10 @@ class FastConnectionPool:
         return connection.is_open
 
     def _avoid(self, node: str) -> None:
-        self._avoided[node] = asyncio.get_running_loop().time() + AVOID_SECONDS
-        self._leave(node)
+        self._avoided_until[node] = asyncio.get_running_loop().time() + AVOID_SECONDS
+        self._stop_using(node)
 
-    def _leave(self, node: str) -> None:
+    def _stop_using(self, node: str) -> None:
         """Stops using `node` for new requests. Requests in progress may still complete."""
         if node != self._node:
             return
@@ -235,6 +235,6 @@ class FastConnectionPool:
             self._timer = loop.call_at(self._idle[0].used_at + IDLE_SECONDS, self._close_idle)
 
     def close(self) -> None:
-        self._leave(self._node)
-        for connection in self._asking:
+        self._stop_using(self._node)
+        for connection in self._busy:
             connection.close()

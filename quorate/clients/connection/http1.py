@@ -62,7 +62,7 @@ class Answer(NamedTuple):
 class Origin:
     """A node's base URL, with the parts that every request to it repeats."""
 
-    __slots__ = ("_fields", "_key_field", "_prefix", "host", "is_tls", "port")
+    __slots__ = ("_fields", "_key_header_prefix", "_prefix", "host", "is_tls", "port")
 
     def __init__(self, node: str) -> None:
         url = URL(node)
@@ -75,26 +75,28 @@ class Origin:
             f" HTTP/1.1\r\nHost: {url.host_port_subcomponent}\r\n"
             f"Accept: */*\r\nUser-Agent: {SERVER_SOFTWARE}\r\n"
         )
-        self._key_field = "Authorization: Bearer "
+        self._key_header_prefix = "Authorization: Bearer "
         if url.raw_user is not None or url.raw_password is not None:
             # The password is for a proxy, so the API key needs another header.
-            pair = f"{url.user or ''}:{url.password or ''}".encode("latin-1")
-            self._fields += f"Authorization: Basic {base64.b64encode(pair).decode()}\r\n"
-            self._key_field = f"{KEY_HEADER}: "
+            basic_credentials = f"{url.user or ''}:{url.password or ''}".encode("latin-1")
+            self._fields += (
+                f"Authorization: Basic {base64.b64encode(basic_credentials).decode()}\r\n"
+            )
+            self._key_header_prefix = f"{KEY_HEADER}: "
 
     def request(
         self, method: str, target: str, head: Mapping[str, str], key: str | None, body: bytes | None
     ) -> bytes:
         """Encodes a request. Raises ValueError for a header with a line break."""
-        fields = ""
+        header_lines = ""
         for name, value in head.items():
             if "\n" in value or "\r" in value:
                 raise ValueError(f"The HTTP header {name} must not contain a line break.")
-            fields += f"{name}: {value}\r\n"
+            header_lines += f"{name}: {value}\r\n"
         if key is not None:
-            own = f"{KEY_HEADER}: " if "Authorization" in head else self._key_field
-            fields += f"{own}{key}\r\n"
-        start = f"{method} {self._prefix}{target}{self._fields}{fields}"
+            key_prefix = f"{KEY_HEADER}: " if "Authorization" in head else self._key_header_prefix
+            header_lines += f"{key_prefix}{key}\r\n"
+        start = f"{method} {self._prefix}{target}{self._fields}{header_lines}"
         if body is not None:
             return f"{start}Content-Length: {len(body)}\r\n\r\n".encode() + body
         return (f"{start}\r\n" if method == "GET" else f"{start}Content-Length: 0\r\n\r\n").encode()
@@ -195,8 +197,8 @@ class ResponseParser:
             raise ValueError("the response has an HTTP chunk header that is too long")
         return None
 
-    def _finish(self, used: int, body: bytes) -> Answer:
-        if len(self._buffer) > used:
+    def _finish(self, consumed_bytes: int, body: bytes) -> Answer:
+        if len(self._buffer) > consumed_bytes:
             self.is_reusable = False  # Nothing was asked for that could follow.
         self._buffer.clear()
         status, self._status, self._chunks = self._status, 0, None

@@ -60,13 +60,15 @@ class DiscoveryTask:
         loop = asyncio.get_running_loop()
 
         async def get(node: str, target: str, timeout: Timeout) -> Answer:
-            limits = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
-            async with session.get(node + target, timeout=limits) as answer:
-                return Answer(answer.status, answer.headers, await read_view(answer))
+            client_timeout = aiohttp.ClientTimeout(
+                total=timeout.total, sock_connect=timeout.connect
+            )
+            async with session.get(node + target, timeout=client_timeout) as response:
+                return Answer(response.status, response.headers, await read_view(response))
 
-        follower = _Follower(addresses, get, asyncio.sleep, in_parallel=True)
+        discovery = _DiscoveryLoop(addresses, get, asyncio.sleep, in_parallel=True)
         task = self._task = loop.create_task(
-            follower.run(), name="quorate-members", context=Variables()
+            discovery.run(), name="quorate-members", context=Variables()
         )
 
         def end() -> None:
@@ -91,31 +93,31 @@ class DiscoveryThread:
 
     def __init__(self, owner: object, credentials: Credentials, addresses: Addresses) -> None:
         sockets = SocketPool(credentials, answer_bytes_max=VIEW_BYTES_MAX)
-        ended = threading.Lock()  # Unlike an Event, it is safe to signal from a finalizer.
-        ended.acquire()
+        stop_signal = threading.Lock()  # Unlike an Event, it is safe to signal from a finalizer.
+        stop_signal.acquire()
 
         async def get(node: str, target: str, timeout: Timeout) -> Answer:
             return sockets.ask("GET", node, target, None, {}, timeout)
 
         async def sleep(seconds: float) -> None:
-            if ended.acquire(timeout=seconds):
+            if stop_signal.acquire(timeout=seconds):
                 raise ClientClosed
 
-        def follow() -> None:
+        def discover() -> None:
             with contextlib.suppress(ClientClosed):
-                _Follower(addresses, get, sleep, in_parallel=False).run().send(None)
+                _DiscoveryLoop(addresses, get, sleep, in_parallel=False).run().send(None)
 
         def end() -> None:
-            ended.release()
+            stop_signal.release()
             sockets.close()
 
         self.end = weakref.finalize(owner, end)
         self.end.atexit = False
         with contextlib.suppress(RuntimeError):  # Calls work even where no thread can start.
-            threading.Thread(target=follow, name="quorate-members", daemon=True).start()
+            threading.Thread(target=discover, name="quorate-members", daemon=True).start()
 
 
-class _Follower:
+class _DiscoveryLoop:
     """The discovery loop, which polls for the member list and survives all network errors."""
 
     def __init__(
@@ -131,66 +133,66 @@ class _Follower:
         self._in_parallel = in_parallel
         self._addresses = addresses
         self._epoch: int | None = None  # The version of the known member list.
-        self._hold_seconds = HOLD_FIRST_SECONDS
-        self._can_hold = True
-        self._failed: set[str] = set()  # The nodes that failed since the last success.
+        self._long_poll_seconds = HOLD_FIRST_SECONDS
+        self._can_long_poll = True
+        self._failed_nodes: set[str] = set()  # The nodes that failed since the last success.
 
     async def run(self) -> None:
         """Polls for membership changes until it is cancelled."""
         await self._sleep(FIRST_SECONDS)
-        pause_seconds, answered_at = PAUSE_FIRST_SECONDS, time.monotonic()
+        pause_seconds, last_success_at = PAUSE_FIRST_SECONDS, time.monotonic()
         while True:
-            began_at, is_news, is_new_trouble = time.monotonic(), False, False
+            started_at, has_changed, is_new_outage = time.monotonic(), False, False
             try:
-                is_news = await self._learn()
-                self._failed.clear()
-                answered_at = time.monotonic()
+                has_changed = await self._fetch_members()
+                self._failed_nodes.clear()
+                last_success_at = time.monotonic()
             except _FAILURES:
                 self._epoch = None
                 if self._next_node() is not None:
                     continue  # Try the next node at once, before it is replaced too.
-                self._failed.clear()
-                is_new_trouble = time.monotonic() - answered_at < TROUBLE_SECONDS
-            await self._prove(is_news)
-            was_held = time.monotonic() - began_at > HOLD_FIRST_SECONDS / 2
+                self._failed_nodes.clear()
+                is_new_outage = time.monotonic() - last_success_at < TROUBLE_SECONDS
+            await self._verify_new_members(has_changed)
+            was_long_poll = time.monotonic() - started_at > HOLD_FIRST_SECONDS / 2
             # Back off while polls return at once without changes. Do not back off after a change or
             # early in an outage, such as an election: more changes may follow, and the client could
             # end up knowing only removed nodes.
             longer_seconds = min(2 * pause_seconds, PAUSE_MAX_SECONDS)
-            is_moving = was_held or is_news or is_new_trouble
-            pause_seconds = PAUSE_FIRST_SECONDS if is_moving else longer_seconds
+            resets_backoff = was_long_poll or has_changed or is_new_outage
+            pause_seconds = PAUSE_FIRST_SECONDS if resets_backoff else longer_seconds
             await self._sleep(random.uniform(pause_seconds / 2, pause_seconds))
 
     def _next_node(self) -> str | None:
         """Returns a random healthy node or, after a failure, the best node that has not failed."""
         now = time.monotonic()
-        if not self._failed:
+        if not self._failed_nodes:
             return self._addresses.any(now)
-        return next((n for n in self._addresses.in_turn(now) if n not in self._failed), None)
+        return next((n for n in self._addresses.in_turn(now) if n not in self._failed_nodes), None)
 
-    async def _learn(self) -> bool:
+    async def _fetch_members(self) -> bool:
         """Fetches the member list from one node, and returns whether it has changed."""
         addresses, node = self._addresses, self._next_node()
         assert node is not None
-        self._failed.add(node)  # until it has answered
+        self._failed_nodes.add(node)  # until it has answered
         params: dict[str, Any] = {"consistency": "stale"}
-        if self._can_hold and self._epoch is not None:
-            params |= {"epoch": self._epoch, "wait": self._hold_seconds}
-        timeout = Timeout(self._hold_seconds + 10.0, CONNECT_SECONDS)
+        if self._can_long_poll and self._epoch is not None:
+            params |= {"epoch": self._epoch, "wait": self._long_poll_seconds}
+        timeout = Timeout(self._long_poll_seconds + 10.0, CONNECT_SECONDS)
         try:
-            answer = await self._get(node, target_of("/v1/cluster/members", params), timeout)
+            response = await self._get(node, target_of("/v1/cluster/members", params), timeout)
         except NOT_SENT:
             addresses.record_failure(node, time.monotonic(), is_silent=True)
             raise
-        if "wait" in params and 400 <= answer.status < 500:
-            self._can_hold = False  # Older nodes do not support this long poll.
-        if answer.status >= 400:
+        if "wait" in params and 400 <= response.status < 500:
+            self._can_long_poll = False  # Older nodes do not support this long poll.
+        if response.status >= 400:
             raise ValueError(
                 f"the node {node} has answered the request for its members with status "
-                f"{answer.status}"
+                f"{response.status}"
             )
-        reported = msgspec.json.decode(answer.body, type=MembersAnswer)
-        if LEADER_HEADER not in answer.headers:
+        reported = msgspec.json.decode(response.body, type=MembersAnswer)
+        if LEADER_HEADER not in response.headers:
             raise ValueError(
                 f"the node {node} knows no leader, so its member list may be out of date"
             )
@@ -200,25 +202,27 @@ class _Follower:
                 f"the member list of the node {node} is ignored, because the node belongs to a "
                 "former primary region that a failover has replaced"
             )
-        is_news, self._epoch = reported.epoch != self._epoch, reported.epoch
-        longer_seconds = min(2 * self._hold_seconds, HOLD_MAX_SECONDS)
-        self._hold_seconds = HOLD_FIRST_SECONDS if is_news else longer_seconds
-        return is_news
+        has_changed, self._epoch = reported.epoch != self._epoch, reported.epoch
+        longer_seconds = min(2 * self._long_poll_seconds, HOLD_MAX_SECONDS)
+        self._long_poll_seconds = HOLD_FIRST_SECONDS if has_changed else longer_seconds
+        return has_changed
 
-    async def _prove(self, is_news: bool) -> None:
+    async def _verify_new_members(self, has_changed: bool) -> None:
         """Checks that each new member responds at its advertised URL before the URL is used. From
         this client, the URL may be unreachable or lead to another server."""
-        unproven = self._addresses.unproven(time.monotonic(), is_news=is_news)
+        unverified = self._addresses.unproven(time.monotonic(), is_news=has_changed)
         if self._in_parallel:
-            await asyncio.gather(*(self._prove_one(*member) for member in unproven))
+            await asyncio.gather(*(self._verify_member(*member) for member in unverified))
         else:
-            for member in unproven:
-                await self._prove_one(*member)
+            for member in unverified:
+                await self._verify_member(*member)
 
-    async def _prove_one(self, member_id: str, url: str) -> None:
+    async def _verify_member(self, member_id: str, url: str) -> None:
         try:
-            answer = await self._get(url, "/v1/cluster", Timeout(CONNECT_SECONDS, CONNECT_SECONDS))
-            view = msgspec.json.decode(answer.body)
+            response = await self._get(
+                url, "/v1/cluster", Timeout(CONNECT_SECONDS, CONNECT_SECONDS)
+            )
+            view = msgspec.json.decode(response.body)
         except _FAILURES:
             view = None
         if isinstance(view, dict) and view.get("node_id") == member_id:

@@ -17,7 +17,7 @@ async def ignore_own_conflict(
     with `read_state`, and returns that state if `is_done` accepts it."""
     try:
         return await change
-    except Conflict as refused:
-        if not refused.is_repeated or not is_done(found := await read_state()):
+    except Conflict as conflict:
+        if not conflict.is_repeated or not is_done(state := await read_state()):
             raise
-        return found
+        return state

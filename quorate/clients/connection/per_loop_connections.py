@@ -29,8 +29,8 @@ class LoopConnections:
         """Sets up the connections. `session` must already have the middleware that adds the
         credentials."""
         self.session = session
-        self._fast = FastConnectionPool(credentials)
-        self._following = following
+        self._fast_pool = FastConnectionPool(credentials)
+        self._discovery = following
 
     async def ask(
         self,
@@ -44,24 +44,26 @@ class LoopConnections:
         timeout: Timeout,
     ) -> Answer:
         """Sends one request and returns the whole response. Raises aiohttp's exceptions."""
-        submits = method == "POST" and path == SUBMIT_PATH and not query
-        if submits:
-            answer = await self._fast.ask(method, node, path, body, head, timeout.total)
-            if answer is not None:
-                return answer
-        limits = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
+        is_submission = method == "POST" and path == SUBMIT_PATH and not query
+        if is_submission:
+            response = await self._fast_pool.ask(method, node, path, body, head, timeout.total)
+            if response is not None:
+                return response
+        client_timeout = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
         async with self.session.request(
-            method, node + path, data=body, params=query, headers=head, timeout=limits
-        ) as found:
-            answer = Answer(found.status, found.headers, await found.read())
-        if submits and found.ok:
-            self._fast.answered(node, found.headers)
-        return answer
+            method, node + path, data=body, params=query, headers=head, timeout=client_timeout
+        ) as http_response:
+            response = Answer(
+                http_response.status, http_response.headers, await http_response.read()
+            )
+        if is_submission and http_response.ok:
+            self._fast_pool.answered(node, http_response.headers)
+        return response
 
     async def close(self) -> None:
-        if self._following is not None:
-            await self._following.close()
-        self._fast.close()
+        if self._discovery is not None:
+            await self._discovery.close()
+        self._fast_pool.close()
         await self.session.close()
 
     def hang_up(self) -> None:

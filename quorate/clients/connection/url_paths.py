@@ -13,11 +13,13 @@ def path_of(resource_type: str, name: str, *verbs: str) -> str:
     """Returns `/v1/<resource_type>/<name>/<verbs>`. Raises ValidationError if the name is empty,
     `.` or `..`."""
     if not name or name in FOLDERS:
-        what = (
+        item_name = (
             "job" if resource_type == "dlq" else resource_type.rpartition("/")[2].removesuffix("s")
         )
-        given = f"{name!r} cannot be used as a name in a URL" if name else "the name or id is empty"
+        reason = (
+            f"{name!r} cannot be used as a name in a URL" if name else "the name or id is empty"
+        )
         raise ValidationError(
-            f"the request does not name a valid {what}, so it was not sent: {given}"
+            f"the request does not name a valid {item_name}, so it was not sent: {reason}"
         )
     return "/".join(["/v1", resource_type, quote(name, safe=""), *verbs])

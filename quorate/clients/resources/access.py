@@ -90,7 +90,7 @@ class Access(Resource[AccessView]):
 
     async def status(self) -> AccessView:
         """Returns whether the cluster requires keys, and what this client's key may do."""
-        return await self._ask(AccessView, "GET", "/v1/access")
+        return await self._request(AccessView, "GET", "/v1/access")
 
     async def init(self, *, name: str | None = None, grace: Duration | None = None) -> NewKey:
         """Enables access control and returns the first admin key. This works only once.
@@ -100,14 +100,14 @@ class Access(Resource[AccessView]):
                 hour if workers are registered, and to zero otherwise.
         """
         grace_seconds = None if grace is None else to_seconds(grace)
-        asked = InitRequest(grace_seconds=grace_seconds)
+        body = InitRequest(grace_seconds=grace_seconds)
         if name is not None:
-            asked.name = name
-        return await self._make("/v1/access/init", asked)
+            body.name = name
+        return await self._issue_key("/v1/access/init", body)
 
     async def close(self) -> AccessView:
         """Ends the grace period of `init`, so that every request needs a key."""
-        return await self._ask(AccessView, "POST", "/v1/access/close", {})
+        return await self._request(AccessView, "POST", "/v1/access/close", {})
 
     async def keys(self) -> Sequence[KeyView]:
         """Returns all keys, oldest first."""
@@ -133,28 +133,28 @@ class Access(Resource[AccessView]):
             expires: How long the key is valid.
         """
         expires_seconds = None if expires is None else to_seconds(expires)
-        asked = KeyRequest(role, name, tenant, [*queues], payloads, expires_seconds)
-        return await self._make("/v1/keys", asked)
+        body = KeyRequest(role, name, tenant, [*queues], payloads, expires_seconds)
+        return await self._issue_key("/v1/keys", body)
 
     async def rotate(self, key_id: str, *, overlap: Duration = 86_400) -> NewKey:
         """Gives a key a new secret. The old secret stays valid for `overlap`."""
         path = path_of("keys", key_id, "rotate")
-        return await self._make(path, RotateRequest(to_seconds(overlap)))
+        return await self._issue_key(path, RotateRequest(to_seconds(overlap)))
 
     async def revoke(self, key_id: str) -> None:
         """Revokes a key. Once this call returns, the key can change nothing. If a cell cannot be
         reached, it still accepts the key, and this call logs a warning."""
-        response = await self._transport.request("DELETE", self._keys._at(key_id))
-        if behind := response.headers.get(CELLS_BEHIND_HEADER):
+        response = await self._transport.request("DELETE", self._keys._item_path(key_id))
+        if unreachable_cells := response.headers.get(CELLS_BEHIND_HEADER):
             logger.warning(
                 "the API key is revoked, but these cells could not be reached, and still accept "
                 "it until they reach the home cell again: %s",
-                behind,
+                unreachable_cells,
             )
 
     async def login(self, token: str) -> NewKey:
         """Exchanges a JWT from a configured issuer for a short-lived API key."""
-        return await self._make("/v1/access/login", LoginRequest(token))
+        return await self._issue_key("/v1/access/login", LoginRequest(token))
 
     async def sign_ons(self) -> Sequence[SignOnView]:
         """Returns the configured single sign-on providers."""
@@ -192,7 +192,7 @@ class Access(Resource[AccessView]):
         """
         path = path_of("tenants", tenant, "encryption")
         return (
-            await self._ask(EncryptionAnswer, "PUT", path, EncryptionRequest(enabled))
+            await self._request(EncryptionAnswer, "PUT", path, EncryptionRequest(enabled))
         ).left_plain
 
     async def delete_tenant(self, tenant: str) -> None:
@@ -206,13 +206,15 @@ class Access(Resource[AccessView]):
         """Yields the audit trail, newest first. A tenant's key sees only that tenant's entries.
         `tenant` selects changes made by that tenant's keys; "default" means keys without a
         tenant."""
-        pages, asked = Page[AuditEntry], _given({"tenant": tenant})
-        async for entry in items_of(self._transport, "/v1/audit", pages, limit=page_size, **asked):
+        page_type, params = Page[AuditEntry], _without_none({"tenant": tenant})
+        async for entry in items_of(
+            self._transport, "/v1/audit", page_type, limit=page_size, **params
+        ):
             yield entry
 
-    async def _make(self, path: str, body: object) -> NewKey:
-        return await self._ask(NewKey, "POST", path, body, replayable=False)
+    async def _issue_key(self, path: str, body: object) -> NewKey:
+        return await self._request(NewKey, "POST", path, body, replayable=False)
 
 
-def _given(fields: dict[str, Any]) -> dict[str, Any]:
+def _without_none(fields: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}

@@ -54,24 +54,24 @@ class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
         if escalate_after is not None:
             names = [escalate_to] if isinstance(escalate_to, str) else [*escalate_to]
             escalation = EscalationRequest(to_seconds(escalate_after), names)
-        asked = AlertRequest(
+        body = AlertRequest(
             watch, limit, queue, task, schedule,  # type: ignore[arg-type]  # the server judges
             None if window is None else to_seconds(window), to_seconds(lasting), to_seconds(quiet),
             [*notify], note, checkin, escalation,
         )  # fmt: skip
-        return await self._put(name, asked)
+        return await self._put(name, body)
 
     async def incidents(self) -> AsyncIterator[IncidentView]:
         """Yields recent incidents, newest first."""
-        pages = Page[IncidentView]
-        async for view in items_of(self._transport, "/v1/incidents", pages, limit=500):
+        page_type = Page[IncidentView]
+        async for view in items_of(self._transport, "/v1/incidents", page_type, limit=500):
             yield view
 
     async def acknowledge(self, incident_id: str) -> IncidentView:
         """Acknowledges a firing incident, which stops its reminders and its escalation. Raises
         Conflict if the incident has not fired yet, or was resolved without an acknowledgement."""
         path = path_of("incidents", incident_id, "acknowledge")
-        return await self._ask(IncidentView, "POST", path, {})
+        return await self._request(IncidentView, "POST", path, {})
 
 
 class Channels(Listed[ChannelView], Deletable[ChannelView]):
@@ -91,10 +91,12 @@ class Channels(Listed[ChannelView], Deletable[ChannelView]):
     ) -> ChannelView:
         """Creates or replaces a channel. `kind` is webhook, slack, email or pagerduty. `url` and
         `secret` may be references of the form secret://name."""
-        to = None if receivers is None else [*receivers]
-        body = ChannelRequest(kind, url, secret, sender, to)  # type: ignore[arg-type]  # it judges
+        recipients = None if receivers is None else [*receivers]
+        body = ChannelRequest(kind, url, secret, sender, recipients)  # type: ignore[arg-type]  # it judges
         return await self._put(name, body)
 
     async def test(self, name: str) -> DeliveryView:
         """Sends a test notification and returns the outcome of the delivery."""
-        return await self._ask(DeliveryView, "POST", self._at(name, "test"), answer_seconds=40.0)
+        return await self._request(
+            DeliveryView, "POST", self._item_path(name, "test"), answer_seconds=40.0
+        )

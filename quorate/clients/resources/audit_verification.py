@@ -28,18 +28,18 @@ def digest_of(entry: AuditEntry, before: str) -> str:
 def faults(entries: Iterable[AuditEntry]) -> list[str]:
     """Verifies entries, given oldest first, and returns one message per problem. The first entry's
     digest can be checked only if it is entry 1."""
-    found: list[str] = []
-    last, number, digest = None, 0, ""
+    problems: list[str] = []
+    previous, number, digest = None, 0, ""
     for entry in entries:
         if entry.number is None or entry.digest is None:
             return [OF_TENANT]
-        if last is not None and entry.number == number:
-            if entry != last:
-                found.append(f"entry {entry.number} is there twice, with different content")
+        if previous is not None and entry.number == number:
+            if entry != previous:
+                problems.append(f"entry {entry.number} is there twice, with different content")
             continue
-        if last is not None and entry.number != number + 1:
-            found.append(f"entries {number + 1} to {entry.number - 1} are missing")
-        elif (last or entry.number == 1) and digest_of(entry, digest) != entry.digest:
-            found.append(f"entry {entry.number} or the one before it was changed")
-        last, number, digest = entry, entry.number, entry.digest
-    return found
+        if previous is not None and entry.number != number + 1:
+            problems.append(f"entries {number + 1} to {entry.number - 1} are missing")
+        elif (previous or entry.number == 1) and digest_of(entry, digest) != entry.digest:
+            problems.append(f"entry {entry.number} or the one before it was changed")
+        previous, number, digest = entry, entry.number, entry.digest
+    return problems

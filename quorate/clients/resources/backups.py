@@ -55,12 +55,12 @@ class Backups:
             OSError: The file cannot be written.
         """
         await on_loop()
-        with NewFile(Path(path)) as new:
+        with NewFile(Path(path)) as new_file:
             async for chunk in self._chunks(history, consistency):
-                new.file.write(chunk)
-            new.file.flush()
-            manifest = await asyncio.to_thread(check, new.part)
-            await asyncio.to_thread(new.publish)
+                new_file.file.write(chunk)
+            new_file.file.flush()
+            manifest = await asyncio.to_thread(check, new_file.part)
+            await asyncio.to_thread(new_file.publish)
         return manifest
 
     async def put(
@@ -92,40 +92,42 @@ class Backups:
         params, nodes = {}, None
         if since is not None:
             params = {"since": since.isoformat()}
-            nodes = await self._by_reach(params, since)
-        with NewFile(Path(path)) as new:
-            async for chunk in self._fetched("GET", LOG, params, nodes=nodes):
-                new.file.write(chunk)
-            await asyncio.to_thread(new.publish)
+            nodes = await self._nodes_by_log_start(params, since)
+        with NewFile(Path(path)) as new_file:
+            async for chunk in self._download("GET", LOG, params, nodes=nodes):
+                new_file.file.write(chunk)
+            await asyncio.to_thread(new_file.publish)
 
     async def log_bytes(self, since: datetime) -> int:
         """Returns how many bytes `save_log` would write, or 0 if the node does not say. Raises
         Unavailable."""
         await on_loop()
-        node = (await self._by_reach({"since": since.isoformat()}, since))[0]
+        node = (await self._nodes_by_log_start({"since": since.isoformat()}, since))[0]
         params = {"since": since.isoformat()}
         try:
-            async with self._transport.session().get(node + LOG, params=params) as answer:
-                return answer.content_length or 0
+            async with self._transport.session().get(node + LOG, params=params) as response:
+                return response.content_length or 0
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Unavailable(
                 f"cannot ask the node {node} for the size of its Raft log: "
                 f"{str(error) or type(error).__name__}"
             ) from error
 
-    async def _by_reach(self, params: dict[str, str], since: datetime) -> list[str]:
+    async def _nodes_by_log_start(self, params: dict[str, str], since: datetime) -> list[str]:
         """Returns nodes ordered by how far back their logs reach. Stops at one that covers
         `since`."""
-        reach: dict[str, float] = {}
+        log_start_ms: dict[str, float] = {}
         for node in self._transport.nodes:
             try:
-                async with self._transport.session().get(node + LOG, params=params) as answer:
-                    reach[node] = float(answer.headers.get(LOG_FROM_HEADER, "inf"))
+                async with self._transport.session().get(node + LOG, params=params) as response:
+                    log_start_ms[node] = float(response.headers.get(LOG_FROM_HEADER, "inf"))
             except (aiohttp.ClientError, TimeoutError, OSError):
-                reach[node] = float("inf")  # The download tries it again and reports the error.
-            if reach[node] <= since.timestamp() * 1000:
+                log_start_ms[node] = float(
+                    "inf"
+                )  # The download tries it again and reports the error.
+            if log_start_ms[node] <= since.timestamp() * 1000:
                 break
-        return sorted(reach, key=lambda node: reach[node])
+        return sorted(log_start_ms, key=lambda node: log_start_ms[node])
 
     async def follow_log(self, path: str | os.PathLike[str], after: int) -> AsyncGenerator[int]:
         """Streams the log entries after index `after` into the new file `path`, and yields the last
@@ -134,14 +136,14 @@ class Backups:
         The stream may end at any time; call this again with the last index. Raises Conflict if the
         node no longer has the next entries, and otherwise as `save` does.
         """
-        reached, params = LogStreamParser(), {"after": str(after)}
+        parser, params = LogStreamParser(), {"after": str(after)}
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:
-            chunks = self._fetched("GET", "/v1/cluster/log/entries", params, FEED_SILENCE_SECONDS)
+            chunks = self._download("GET", "/v1/cluster/log/entries", params, FEED_SILENCE_SECONDS)
             async for chunk in chunks:
                 file.write(chunk)
                 file.flush()
-                for index in reached.feed(chunk):
+                for index in parser.feed(chunk):
                     after = index
                 yield after
 
@@ -149,39 +151,41 @@ class Backups:
         params = {"history": "true" if history else "false"}
         if consistency is not None:
             params["consistency"] = consistency
-        return self._fetched("POST", "/v1/cluster/backup", params)
+        return self._download("POST", "/v1/cluster/backup", params)
 
-    async def _fetched(
+    async def _download(
         self,
         method: str,
         path: str,
         params: dict[str, str],
-        silence_s: float = SILENCE_SECONDS,
+        read_timeout_s: float = SILENCE_SECONDS,
         nodes: list[str] | None = None,
     ) -> AsyncIterator[bytes]:
         timeout = aiohttp.ClientTimeout(
-            total=None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=silence_s
+            total=None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=read_timeout_s
         )
-        last: Exception = Unavailable("no node was asked")
+        last_error: Exception = Unavailable("no node was asked")
         for node in nodes or self._transport.nodes:
-            began = False
+            has_received = False
             try:
                 async with self._transport.session().request(
                     method, node + path, params=params, timeout=timeout
-                ) as answer:
-                    if answer.status >= 400:
-                        response = Response(answer.status, answer.headers, await answer.read())
-                        last = refuse(response)
+                ) as http_response:
+                    if http_response.status >= 400:
+                        response = Response(
+                            http_response.status, http_response.headers, await http_response.read()
+                        )
+                        last_error = refuse(response)
                         continue
-                    async for chunk in answer.content.iter_chunked(CHUNK_BYTES):
-                        began = True
+                    async for chunk in http_response.content.iter_chunked(CHUNK_BYTES):
+                        has_received = True
                         yield chunk
                     return
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                last = Unavailable(f"{node}: {str(error) or type(error).__name__}")
-                if began:
-                    raise last from error
-        raise last
+                last_error = Unavailable(f"{node}: {str(error) or type(error).__name__}")
+                if has_received:
+                    raise last_error from error
+        raise last_error
 
 
 def check(path: Path) -> dict[str, Any]:
@@ -192,10 +196,10 @@ def check(path: Path) -> dict[str, Any]:
         with tarfile.open(path, "r:") as tar:
             manifest: dict[str, Any] = msgspec.json.decode(_part(tar, MANIFEST).read())
             for name, expected in manifest["parts"].items():
-                found, part = hashlib.sha256(), _part(tar, name)
+                digest, part = hashlib.sha256(), _part(tar, name)
                 while chunk := part.read(CHUNK_BYTES):
-                    found.update(chunk)
-                if found.hexdigest() != expected["sha256"]:
+                    digest.update(chunk)
+                if digest.hexdigest() != expected["sha256"]:
                     raise QuorateError(f"the backup's part {name} arrived damaged: try again")
     except (tarfile.TarError, msgspec.DecodeError, KeyError, OSError) as error:
         raise QuorateError(f"the downloaded backup is incomplete ({error}): try again") from error

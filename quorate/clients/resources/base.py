@@ -40,11 +40,11 @@ class Resource(Generic[V]):
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
-    def _at(self, name: str, *verbs: str) -> str:
+    def _item_path(self, name: str, *verbs: str) -> str:
         """Returns the URL path of one item. Raises ValidationError for an unusable name."""
         return path_of(self.path, name, *verbs)
 
-    async def _ask(
+    async def _request(
         self,
         view: type[T],
         method: str,
@@ -65,13 +65,13 @@ class Resource(Generic[V]):
         return read(response.body, view)
 
     async def _get(self, name: str, consistency: Consistency | None) -> V:
-        return await self._ask(
-            self.view, "GET", self._at(name), params={"consistency": consistency}
+        return await self._request(
+            self.view, "GET", self._item_path(name), params={"consistency": consistency}
         )
 
     async def _put(self, name: str, body: object) -> V:
         """Creates or replaces an item."""
-        return await self._ask(self.view, "PUT", self._at(name), body)
+        return await self._request(self.view, "PUT", self._item_path(name), body)
 
 
 class Listed(Resource[V]):
@@ -82,8 +82,8 @@ class Listed(Resource[V]):
         return [view async for view in self._all(consistency=consistency)]
 
     def _all(self, **params: object) -> AsyncIterator[V]:
-        pages: type[Page[V]] = Page[self.view]  # type: ignore[name-defined]
-        return items_of(self._transport, f"/v1/{self.path}", pages, **params)
+        page_type: type[Page[V]] = Page[self.view]  # type: ignore[name-defined]
+        return items_of(self._transport, f"/v1/{self.path}", page_type, **params)
 
 
 class Paged(Listed[V]):
@@ -114,7 +114,7 @@ class Deletable(Resource[V]):
 
     async def delete(self, name: str) -> None:
         """Deletes the item with this name."""
-        await self._transport.request("DELETE", self._at(name))
+        await self._transport.request("DELETE", self._item_path(name))
 
 
 class Settable(Protocol[P, V_co]):

@@ -49,13 +49,15 @@ class Calendars(Readable[CalendarView], Deletable[CalendarView]):
 
     async def list(self, *, consistency: Consistency | None = None) -> Sequence[CalendarSummary]:
         """Returns all calendars, ordered by name."""
-        pages, asked = Page[CalendarSummary], {"consistency": consistency}
-        return [each async for each in items_of(self._transport, "/v1/calendars", pages, **asked)]
+        page_type, params = Page[CalendarSummary], {"consistency": consistency}
+        return [
+            each async for each in items_of(self._transport, "/v1/calendars", page_type, **params)
+        ]
 
     async def create(self, name: str, days: Days = (), *, description: str = "") -> CalendarView:
         """Creates a calendar. Raises Conflict if the name is taken."""
         body = CalendarRequest(name, _days(days), description)
-        return await self._ask(CalendarView, "POST", "/v1/calendars", body, replayable=False)
+        return await self._request(CalendarView, "POST", "/v1/calendars", body, replayable=False)
 
     async def put(self, name: str, days: Days, *, description: str = "") -> CalendarView:
         """Creates the calendar or sets all of its days."""
@@ -71,7 +73,7 @@ class Calendars(Readable[CalendarView], Deletable[CalendarView]):
     ) -> CalendarView:
         """Adds and removes days. The schedules that use the calendar recompute their next runs."""
         body = CalendarChange(_days(add), _texts(remove), description)
-        return await self._ask(CalendarView, "PATCH", self._at(name), body)
+        return await self._request(CalendarView, "PATCH", self._item_path(name), body)
 
     async def import_holidays(
         self,
@@ -86,4 +88,6 @@ class Calendars(Readable[CalendarView], Deletable[CalendarView]):
         """Imports a country's public holidays or a stock exchange's closing days. Creates the
         calendar if necessary, and keeps its other days unless `replace` is set."""
         body = ImportRequest(name, list(years), country, subdivision, exchange, replace)
-        return await self._ask(CalendarView, "POST", "/v1/calendars/import", body, replayable=False)
+        return await self._request(
+            CalendarView, "POST", "/v1/calendars/import", body, replayable=False
+        )

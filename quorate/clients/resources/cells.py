@@ -27,7 +27,7 @@ class Cells(Readable[CellView]):
 
     async def list(self) -> Sequence[CellView]:
         """Returns all cells with their load, oldest first."""
-        return (await self._ask(Items[CellView], "GET", "/v1/cells")).items
+        return (await self._request(Items[CellView], "GET", "/v1/cells")).items
 
     async def add(self, name: str, nodes: str | Sequence[str], key: str | None = None) -> CellView:
         """Makes an unused cluster a cell, or registers the new addresses of a cell.
@@ -38,11 +38,13 @@ class Cells(Readable[CellView]):
             key: An admin key of that cluster, if it does not accept this client's key.
         """
         body = CellRequest(node_list(nodes), key)
-        return await self._ask(CellView, "PUT", self._at(name), body, answer_seconds=ADD_SECONDS)
+        return await self._request(
+            CellView, "PUT", self._item_path(name), body, answer_seconds=ADD_SECONDS
+        )
 
     async def remove(self, name: str) -> None:
         """Removes a cell in which no tenant lives."""
-        await self._transport.request("DELETE", self._at(name))
+        await self._transport.request("DELETE", self._item_path(name))
 
     async def split(
         self, name: str, *, into: str, tenants: Sequence[str], members: Sequence[str]
@@ -56,27 +58,27 @@ class Cells(Readable[CellView]):
             members: The Raft addresses of the new cell's nodes, which you start with `--join`.
         """
         body = SplitRequest(into, [*tenants], [*members])
-        return await self._ask(SplitView, "PUT", f"{self._at(name)}/split", body)
+        return await self._request(SplitView, "PUT", f"{self._item_path(name)}/split", body)
 
     async def split_status(self, name: str) -> SplitView:
         """Returns the split of a cell that is in progress, or else its last split."""
-        return await self._ask(SplitView, "GET", f"{self._at(name)}/split")
+        return await self._request(SplitView, "GET", f"{self._item_path(name)}/split")
 
     async def cancel_split(self, name: str) -> None:
         """Cancels the split of a cell. Raises Conflict if its tenants have already moved."""
-        await self._transport.request("DELETE", f"{self._at(name)}/split")
+        await self._transport.request("DELETE", f"{self._item_path(name)}/split")
 
     async def confirm(self) -> CellView:
         """Lets a restored cell start working without comparing its directory with the other cells.
         It then trusts the directory in its backup. This applies to the cell that the client talks
         to."""
-        return await self._ask(CellView, "POST", "/v1/cells/confirm")
+        return await self._request(CellView, "POST", "/v1/cells/confirm")
 
     async def place(self, tenant: str, cell: str) -> TenantCellView:
         """Chooses the cell of a new tenant. Call this before you create the tenant's first key."""
         path = path_of("placements", tenant)
-        return await self._ask(TenantCellView, "PUT", path, TenantCellRequest(cell))
+        return await self._request(TenantCellView, "PUT", path, TenantCellRequest(cell))
 
     async def placements(self) -> Sequence[TenantCellView]:
         """Returns all tenants with their cells."""
-        return (await self._ask(Items[TenantCellView], "GET", "/v1/placements")).items
+        return (await self._request(Items[TenantCellView], "GET", "/v1/placements")).items

@@ -71,26 +71,28 @@ class DebugBundles:
 
     async def _collect(self) -> list[NodeFiles]:
         """Queries the configured nodes, and then any further members that they report."""
-        asked: dict[str, NodeFiles] = {}
-        waiting = list(self._transport.nodes)
-        while waiting and len(asked) < NODES_MAX:
-            nodes = await asyncio.gather(*(self._ask_all(url) for url in waiting[:NODES_MAX]))
-            asked |= {without_user(node.url): node for node in nodes}
-            named = [url for node in nodes for url in _members(node)]
-            waiting = [url for url in dict.fromkeys(named) if url not in asked]
-        return list(asked.values())
+        files_by_url: dict[str, NodeFiles] = {}
+        pending_urls = list(self._transport.nodes)
+        while pending_urls and len(files_by_url) < NODES_MAX:
+            nodes = await asyncio.gather(
+                *(self._query_node(url) for url in pending_urls[:NODES_MAX])
+            )
+            files_by_url |= {without_user(node.url): node for node in nodes}
+            reported_urls = [url for node in nodes for url in _member_urls(node)]
+            pending_urls = [url for url in dict.fromkeys(reported_urls) if url not in files_by_url]
+        return list(files_by_url.values())
 
-    async def _ask_all(self, url: str) -> NodeFiles:
+    async def _query_node(self, url: str) -> NodeFiles:
         node = NodeFiles(url)
-        await asyncio.gather(*(self._ask(node, name, path) for name, path in ASKED.items()))
+        await asyncio.gather(*(self._fetch_file(node, name, path) for name, path in ASKED.items()))
         return node
 
-    async def _ask(self, node: NodeFiles, name: str, path: str) -> None:
+    async def _fetch_file(self, node: NodeFiles, name: str, path: str) -> None:
         timeout = aiohttp.ClientTimeout(total=ASK_SECONDS, sock_connect=CONNECT_TIMEOUT_SECONDS)
         try:
-            async with self._transport.session().get(node.url + path, timeout=timeout) as answer:
+            async with self._transport.session().get(node.url + path, timeout=timeout) as response:
                 body = bytearray()
-                async for chunk in answer.content.iter_chunked(1 << 16):
+                async for chunk in response.content.iter_chunked(1 << 16):
                     body += chunk[: ANSWER_BYTES_MAX - len(body)]
                     if len(body) >= ANSWER_BYTES_MAX:
                         node.troubles[name] = f"cut at {ANSWER_BYTES_MAX} bytes"
@@ -99,11 +101,11 @@ class DebugBundles:
             node.troubles[name] = f"no answer: {masked(str(error)) or type(error).__name__}"
             return
         node.answers[name] = bytes(body)  # Error responses are useful too, such as that of /readyz.
-        if answer.status >= 400:
-            node.troubles.setdefault(name, f"status {answer.status}")
+        if response.status >= 400:
+            node.troubles.setdefault(name, f"status {response.status}")
 
 
-def _members(node: NodeFiles) -> list[str]:
+def _member_urls(node: NodeFiles) -> list[str]:
     """Returns the addresses of all members' APIs, as this node knows them."""
     with contextlib.suppress(msgspec.MsgspecError, KeyError, TypeError, AttributeError):
         view = msgspec.json.decode(node.answers["cluster.json"])
@@ -135,13 +137,13 @@ def _manifest(nodes: list[NodeFiles]) -> dict[str, Any]:
 
 def _write(path: Path, nodes: list[NodeFiles], manifest: Mapping[str, Any]) -> None:
     """Writes the archive atomically, and replaces an existing file."""
-    with NewFile(path) as new:
-        with tarfile.open(fileobj=new.file, mode="w:gz") as tar:
+    with NewFile(path) as new_file:
+        with tarfile.open(fileobj=new_file.file, mode="w:gz") as tar:
             _add(tar, "bundle.json", msgspec.json.format(msgspec.json.encode(manifest)))
             for node in nodes:
                 for name, body in sorted(node.answers.items()):
                     _add(tar, f"{_folder(node.url)}/{name}", body)
-        new.publish()
+        new_file.publish()
 
 
 def _add(tar: tarfile.TarFile, name: str, body: bytes) -> None:

@@ -33,13 +33,13 @@ class Forecasts(Resource[ForecastAnswer]):
             pools: Assume these numbers of workers, by pool.
             without: Leave out these queues, tasks or schedules, such as "queue:mail".
         """
-        asked = {
+        params = {
             "hours": hours,
             "workers": workers,
             "pool": [f"{name}={count}" for name, count in (pools or {}).items()],
             "without": list(without),
             "limit": limit,
         }
-        return await self._ask(
-            ForecastAnswer, "GET", "/v1/forecast", params=asked, answer_seconds=ANSWER_SECONDS
+        return await self._request(
+            ForecastAnswer, "GET", "/v1/forecast", params=params, answer_seconds=ANSWER_SECONDS
         )

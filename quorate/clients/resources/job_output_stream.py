@@ -52,39 +52,39 @@ class Stream(Generic[R]):
         self._handle = handle
         self._transport = transport
         self._query = "?pieces=new" if only_new else ""
-        self._only = None if step is None else msgspec.json.encode(step)
-        self._steps: set[bytes] = set()  # The steps whose values the reader has received.
-        self._seen = EventCursor()
-        self._ended: JobView | None = None
+        self._step_filter = None if step is None else msgspec.json.encode(step)
+        self._received_steps: set[bytes] = set()  # The steps whose values the reader has received.
+        self._cursor = EventCursor()
+        self._finished_job: JobView | None = None
         self._result: list[R] = []
 
     async def __aiter__(self) -> AsyncIterator[Any]:
-        if self._ended is None:
+        if self._finished_job is None:
             with waiting_for_others():
                 async for kind, data in events_of(
-                    self._transport, self._handle.id, self._seen, self._query
+                    self._transport, self._handle.id, self._cursor, self._query
                 ):
                     if kind == "end":
-                        self._ended = msgspec.json.decode(data, type=JobView, strict=False)
+                        self._finished_job = msgspec.json.decode(data, type=JobView, strict=False)
                     elif kind == "gap":
                         yield _read_gap(data)
                     elif kind in ("piece", "restart"):
                         for item in self._read(kind, data):
                             yield item
-        if self._ended is not None:
-            self._result = [await self._handle.result_in(self._ended)]
+        if self._finished_job is not None:
+            self._result = [await self._handle.result_in(self._finished_job)]
 
     def _read(self, kind: str, data: bytes) -> Iterator[Any]:
         chunk = _read_chunk(data)
         step = bytes(chunk.step)
-        if self._only not in (None, step):
+        if self._step_filter not in (None, step):
             return
         if kind == "piece":
-            self._steps.add(step)
+            self._received_steps.add(step)
             yield chunk.value
-        elif step in self._steps:  # Otherwise the reader has nothing to discard.
-            self._steps.discard(step)
-            yield Restart(_name_in(step))
+        elif step in self._received_steps:  # Otherwise the reader has nothing to discard.
+            self._received_steps.discard(step)
+            yield Restart(_decode_step_name(step))
 
     @property
     def result(self) -> R:
@@ -97,10 +97,10 @@ class Stream(Generic[R]):
         return self._result[0]
 
 
-def _name_in(step: bytes) -> Any:
+def _decode_step_name(step: bytes) -> Any:
     """Decodes a step name, and restores tuples from JSON arrays."""
-    return _tupled(msgspec.json.decode(step)) if step else None
+    return _lists_to_tuples(msgspec.json.decode(step)) if step else None
 
 
-def _tupled(name: Any) -> Any:
-    return tuple(map(_tupled, name)) if isinstance(name, list) else name
+def _lists_to_tuples(name: Any) -> Any:
+    return tuple(map(_lists_to_tuples, name)) if isinstance(name, list) else name

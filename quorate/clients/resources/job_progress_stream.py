@@ -38,25 +38,30 @@ class _Deduplicator:
     """Filters out events that were already delivered, because each reconnect replays them."""
 
     def __init__(self) -> None:
-        self._texts: dict[int, str] = {}
-        self._last: dict[str, JobEvent] = {}
-        self._here: dict[int, str] = {}
+        self._delivered_logs: dict[int, str] = {}
+        self._last_by_kind: dict[str, JobEvent] = {}
+        self._connection_logs: dict[int, str] = {}
 
     def reconnected(self) -> None:
-        self._here = {}
+        self._connection_logs = {}
 
     def read(self, kind: str, data: bytes) -> JobEvent | None:
         """Decodes an event. Returns None for a duplicate or an unknown kind."""
         if kind == "log":
             fields = msgspec.json.decode(data, type=dict[str, Any])
             attempt = int(fields["attempt"])
-            here = self._here.get(attempt, "")
-            now = f"{here}\n{fields['text']}" if here else str(fields["text"])
-            before, self._here[attempt] = self._texts.get(attempt, ""), now
-            text = added(before, now).removeprefix("\n")
+            connection_log = self._connection_logs.get(attempt, "")
+            full_log = (
+                f"{connection_log}\n{fields['text']}" if connection_log else str(fields["text"])
+            )
+            delivered, self._connection_logs[attempt] = (
+                self._delivered_logs.get(attempt, ""),
+                full_log,
+            )
+            text = added(delivered, full_log).removeprefix("\n")
             if not text:
                 return None
-            self._texts[attempt] = now
+            self._delivered_logs[attempt] = full_log
             return JobEvent(kind="log", attempt=attempt, text=text)
         if kind == "state":
             event = msgspec.convert(
@@ -69,8 +74,8 @@ class _Deduplicator:
             return JobEvent(kind="end", attempt=job.attempt, status=job.status, job=job)
         else:
             return None
-        is_news, self._last[kind] = self._last.get(kind) != event, event
-        return event if is_news else None
+        is_new, self._last_by_kind[kind] = self._last_by_kind.get(kind) != event, event
+        return event if is_new else None
 
 
 async def follow(transport: Transport, job_id: str) -> AsyncIterator[JobEvent]:
@@ -95,27 +100,29 @@ async def events_of(
     """Yields (kind, data) for each server-sent event of a job up to "end", and CONNECTED before
     each connection attempt. A connection resumes after `seen` if given, and otherwise replays all
     events. Raises NotFound, or Unavailable after a long outage."""
-    contact_at = time.monotonic()
+    last_contact_at = time.monotonic()
     path = f"/v1/jobs/{quote(job_id, safe='')}/events{query}"
     timeout = aiohttp.ClientTimeout(
         total=None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=SILENT_SECONDS
     )
     while True:
         yield CONNECTED, b""
-        node, trouble = transport.node, ""
+        node, error_text = transport.node, ""
         headers = {"Last-Event-ID": seen.last_id} if seen is not None and seen.last_id else None
         has_received = False
         try:
             async with transport.session().get(
                 node + path, timeout=timeout, headers=headers
-            ) as answer:
-                if answer.status >= 400:
-                    error = refuse(Response(answer.status, answer.headers, await answer.read()))
+            ) as response:
+                if response.status >= 400:
+                    error = refuse(
+                        Response(response.status, response.headers, await response.read())
+                    )
                     if not isinstance(error, Unavailable):
                         raise error
-                    trouble = str(error)
-                has_received = answer.status < 400
-                async for kind, data, id_ in events_in(answer.content):
+                    error_text = str(error)
+                has_received = response.status < 400
+                async for kind, data, id_ in events_in(response.content):
                     if seen is not None:
                         seen.last_id = id_
                     if kind:
@@ -123,15 +130,15 @@ async def events_of(
                     if kind == "end":
                         return
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            trouble = f"{node}: {str(error) or type(error).__name__}"
+            error_text = f"{node}: {str(error) or type(error).__name__}"
         if has_received:
-            contact_at = time.monotonic()
-        if trouble:
+            last_contact_at = time.monotonic()
+        if error_text:
             transport.leave(node)
             reconnect_seconds = max(RECONNECT_TIMEOUT_SECONDS, transport.retry_seconds or 0.0)
-            if time.monotonic() - contact_at > reconnect_seconds:
-                raise Unavailable(trouble)
-        await transport.pause(PAUSE_SECONDS, trouble)
+            if time.monotonic() - last_contact_at > reconnect_seconds:
+                raise Unavailable(error_text)
+        await transport.pause(PAUSE_SECONDS, error_text)
 
 
 async def events_in(content: aiohttp.StreamReader) -> AsyncIterator[tuple[str, bytes, str]]:

@@ -28,14 +28,14 @@ CANCELLED = "cancelled"
 
 def _selection(ids: Iterable[str] | None, filters: Mapping[str, Any]) -> BulkRequest:
     """Returns the body of a bulk operation, which has either ids or a filter."""
-    chosen = {name: value for name, value in filters.items() if value is not None}
-    if (ids is None) == (not chosen):
+    active_filters = {name: value for name, value in filters.items() if value is not None}
+    if (ids is None) == (not active_filters):
         raise ValueError(
             "select the jobs either by ids or by a filter, but not by both; the filters include "
             "status, queue, name, tag, metadata and description"
         )
     if ids is None:
-        return BulkRequest(filter=JobFilterRequest(**chosen))
+        return BulkRequest(filter=JobFilterRequest(**active_filters))
     return BulkRequest(ids=list(ids))
 
 
@@ -54,8 +54,12 @@ class Jobs(Resource[JobView]):
     ) -> JobView:
         """Returns a job. With `wait`, first waits up to that many seconds for it to finish."""
         params = {"wait": None if not wait else round(wait, 3), "consistency": consistency}
-        return await self._ask(
-            JobView, "GET", self._at(job_id), params=params, answer_seconds=10.0 + (wait or 0.0)
+        return await self._request(
+            JobView,
+            "GET",
+            self._item_path(job_id),
+            params=params,
+            answer_seconds=10.0 + (wait or 0.0),
         )
 
     async def list(
@@ -88,7 +92,7 @@ class Jobs(Resource[JobView]):
             "unique_key": key,
         }
         page = {"limit": limit, "cursor": cursor, "consistency": consistency}
-        return await self._ask(Page[JobView], "GET", "/v1/jobs", params={**filters, **page})
+        return await self._request(Page[JobView], "GET", "/v1/jobs", params={**filters, **page})
 
     async def iterate(self, **filters: Any) -> AsyncIterator[JobView]:
         """Yields all jobs that match the filters of `list`, across pages."""
@@ -97,7 +101,7 @@ class Jobs(Resource[JobView]):
 
     async def cancel(self, job_id: str) -> JobView:
         """Cancels a job. Raises Conflict if it has already finished."""
-        change = self._ask(JobView, "POST", self._at(job_id, "cancel"))
+        change = self._request(JobView, "POST", self._item_path(job_id, "cancel"))
         return await ignore_own_conflict(
             change, lambda: self.get(job_id), lambda job: job.status == CANCELLED
         )
@@ -122,7 +126,9 @@ class Jobs(Resource[JobView]):
             Conflict: The job is not in the dead-letter queue.
         """
         body = (_changes(payload, changes, from_step) or {}) | _failed_steps(failed_steps) or None
-        return await self._ask(JobView, "POST", self._at(job_id, "retry"), body, replayable=False)
+        return await self._request(
+            JobView, "POST", self._item_path(job_id, "retry"), body, replayable=False
+        )
 
     async def change(
         self, job_id: str, *, payload: Any = None, **changes: Unpack[SubmitOptions]
@@ -130,12 +136,12 @@ class Jobs(Resource[JobView]):
         """Changes the given options of a pending job. Raises Conflict once the job has started."""
         body = _changes(payload, changes) or {}
         try:
-            return await self._ask(JobView, "PATCH", self._at(job_id), body)
-        except Conflict as refused:
-            if not refused.is_repeated:
+            return await self._request(JobView, "PATCH", self._item_path(job_id), body)
+        except Conflict as conflict:
+            if not conflict.is_repeated:
                 raise
             message = "an earlier response was lost, so the job may have been changed before that"
-            raise OutcomeUnknown(f"{refused}; {message}", status=refused.status) from None
+            raise OutcomeUnknown(f"{conflict}; {message}", status=conflict.status) from None
 
     async def clone(
         self,
@@ -148,18 +154,18 @@ class Jobs(Resource[JobView]):
         """Submits a copy of a job, optionally changed. With `from_step`, the copy reuses the
         results of the original's steps before that step."""
         body = _changes(payload, changes, from_step)
-        return await self._ask(JobView, "POST", self._at(job_id, "clone"), body)
+        return await self._request(JobView, "POST", self._item_path(job_id, "clone"), body)
 
     async def why(self, job_id: str) -> Why:
         """Explains why a job has not started, or why it started when it did."""
-        return await self._ask(Why, "GET", self._at(job_id, "why"))
+        return await self._request(Why, "GET", self._item_path(job_id, "why"))
 
     async def timeline(
         self, job_id: str, *, consistency: Consistency | None = None
     ) -> Sequence[TimelineEvent]:
         """Returns the events in a job's life, oldest first."""
-        params, path = {"consistency": consistency}, self._at(job_id, "timeline")
-        return (await self._ask(Timeline, "GET", path, params=params)).events
+        params, path = {"consistency": consistency}, self._item_path(job_id, "timeline")
+        return (await self._request(Timeline, "GET", path, params=params)).events
 
     async def steps(
         self,
@@ -172,19 +178,21 @@ class Jobs(Resource[JobView]):
         is waiting for. With `from_step`, returns the steps that a retry from there would repeat."""
         step = None if from_step is None else name_text(from_step)
         params = {"from_step": step, "consistency": consistency}
-        path = self._at(job_id, "steps")
+        path = self._item_path(job_id, "steps")
 
         async def page_at(cursor: str | None) -> Page[SavedStep]:
-            return await self._ask(Page[SavedStep], "GET", path, params={**params, "after": cursor})
+            return await self._request(
+                Page[SavedStep], "GET", path, params={**params, "after": cursor}
+            )
 
-        return _each_sleep_once([step async for step in walk(page_at)])
+        return _merge_sleep_records([step async for step in walk(page_at)])
 
     async def logs(
         self, job_id: str, *, consistency: Consistency | None = None
     ) -> Sequence[LogEntry]:
         """Returns the stored log of each attempt."""
-        params, path = {"consistency": consistency}, self._at(job_id, "logs")
-        return (await self._ask(Logs, "GET", path, params=params)).items
+        params, path = {"consistency": consistency}, self._item_path(job_id, "logs")
+        return (await self._request(Logs, "GET", path, params=params)).items
 
     async def events(self, job_id: str) -> AsyncIterator[JobEvent]:
         """Yields status changes, progress and log lines live, until the job ends."""
@@ -195,7 +203,7 @@ class Jobs(Resource[JobView]):
         """Returns the parsed response of `GET /v1/jobs/{id}/result`, without waiting for the
         job."""
         params = {"consistency": consistency}
-        return await self._transport.json("GET", self._at(job_id, "result"), params=params)
+        return await self._transport.json("GET", self._item_path(job_id, "result"), params=params)
 
     async def cancel_many(
         self, ids: Iterable[str] | None = None, **filters: Any
@@ -234,24 +242,24 @@ class Jobs(Resource[JobView]):
     ) -> Sequence[ItemResult]:
         """Sends a bulk operation. Retries and filtered cancellations are not resent after a lost
         response, because a second response would omit the jobs that the first request changed."""
-        chosen = None if ids is None else list(ids)
-        selection = _selection(chosen, filters)
+        id_list = None if ids is None else list(ids)
+        selection = _selection(id_list, filters)
         body = payloads.encode({**msgspec.to_builtins(selection), **more} if more else selection)
-        seconds = ATTEMPT_TIMEOUT_SECONDS if verb == "status" else seconds_for(chosen)
-        is_known = verb == "status" or (verb == "cancel" and chosen is not None)
+        seconds = ATTEMPT_TIMEOUT_SECONDS if verb == "status" else seconds_for(id_list)
+        is_replayable = verb == "status" or (verb == "cancel" and id_list is not None)
         response = await self._transport.request(
-            "POST", f"/v1/jobs/{verb}", body, params=params, replayable=is_known,
+            "POST", f"/v1/jobs/{verb}", body, params=params, replayable=is_replayable,
             answer_seconds=seconds,
         )  # fmt: skip
         items = read(response.body, BulkAnswer).items
-        if verb == "cancel" and response.is_repeated and chosen is not None:
-            now = {item.id: item for item in await self.status_many(chosen)}
-            is_done = {each for each, item in now.items() if item.status == CANCELLED}
-            items = [now[item.id] if item.id in is_done else item for item in items]
+        if verb == "cancel" and response.is_repeated and id_list is not None:
+            statuses = {item.id: item for item in await self.status_many(id_list)}
+            cancelled_ids = {each for each, item in statuses.items() if item.status == CANCELLED}
+            items = [statuses[item.id] if item.id in cancelled_ids else item for item in items]
         return items
 
 
-def _each_sleep_once(steps: list[SavedStep]) -> list[SavedStep]:
+def _merge_sleep_records(steps: list[SavedStep]) -> list[SavedStep]:
     """Merges the two records of a sleep that ran concurrently with other steps. The result has the
     position and time of the wake-up record, and the duration of the first record."""
     merged: dict[bytes | int, SavedStep] = {}
@@ -298,7 +306,7 @@ class DeadLetters(Resource[JobView]):
         """Returns one page of dead letters."""
         filters = {"queue": queue, "name": name}
         page = {"limit": limit, "cursor": cursor, "consistency": consistency}
-        return await self._ask(Page[JobView], "GET", "/v1/dlq", params={**filters, **page})
+        return await self._request(Page[JobView], "GET", "/v1/dlq", params={**filters, **page})
 
     async def get(self, job_id: str, *, consistency: Consistency | None = None) -> JobView:
         """Returns the dead letter with this job id."""
@@ -314,20 +322,20 @@ class DeadLetters(Resource[JobView]):
     ) -> dict[str, Any]:
         """Runs dead letters again, optionally changed. Without `ids`, replays all of them. For
         `failed_steps`, see `Jobs.retry`."""
-        chosen = None if ids is None else list(ids)
-        selection = {"all": True} if chosen is None else {"ids": chosen}
+        id_list = None if ids is None else list(ids)
+        selection = {"all": True} if id_list is None else {"ids": id_list}
         body = {**selection, **(_changes(payload, changes) or {}), **_failed_steps(failed_steps)}
-        answer = await self._transport.json(
-            "POST", "/v1/dlq/replay", body, replayable=False, answer_seconds=seconds_for(chosen)
+        response = await self._transport.json(
+            "POST", "/v1/dlq/replay", body, replayable=False, answer_seconds=seconds_for(id_list)
         )
-        return dict(answer)
+        return dict(response)
 
     async def purge(self, ids: Iterable[str] | None = None) -> int:
         """Deletes dead letters and returns their number. Without `ids`, deletes all of them."""
-        chosen = None if ids is None else list(ids)
-        body = PurgeRequest(all=True) if chosen is None else PurgeRequest(ids=[*chosen])
+        id_list = None if ids is None else list(ids)
+        body = PurgeRequest(all=True) if id_list is None else PurgeRequest(ids=[*id_list])
         path = "/v1/dlq/purge"
-        answer = await self._ask(
-            DeadAnswer, "POST", path, body, replayable=False, answer_seconds=seconds_for(chosen)
+        response = await self._request(
+            DeadAnswer, "POST", path, body, replayable=False, answer_seconds=seconds_for(id_list)
         )
-        return answer.count
+        return response.count

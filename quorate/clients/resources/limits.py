@@ -21,7 +21,7 @@ class Limits(Paged[LimitView]):
         self, key: str, value: str | None = None, *, consistency: Consistency | None = None
     ) -> LimitView:
         """Returns the limit that applies to each value of `key`, or the limit of one `value`."""
-        return await self._ask(
+        return await self._request(
             LimitView, "GET", _path(key, value), params={"consistency": consistency}
         )
 
@@ -47,7 +47,7 @@ class Limits(Paged[LimitView]):
             breaker: See `TaskNames.change`, also for `probe_seconds`.
         """
         body = LimitRequest(concurrency, rate, burst, weight, breaker, probe_seconds)
-        return await self._ask(LimitView, "PUT", _path(key, value), body)
+        return await self._request(LimitView, "PUT", _path(key, value), body)
 
     async def pause(self, key: str, value: str, *, note: str = "") -> LimitView:
         """Stops starting jobs with this key value. Running jobs continue."""
@@ -66,7 +66,7 @@ class Limits(Paged[LimitView]):
         return await self._post(key, value, "breaker", BreakerRequest(False))
 
     async def _post(self, key: str, value: str, verb: str, body: object) -> LimitView:
-        return await self._ask(LimitView, "POST", f"{_path(key, value)}/{verb}", body)
+        return await self._request(LimitView, "POST", f"{_path(key, value)}/{verb}", body)
 
     async def delete(self, key: str, value: str | None = None) -> None:
         """Deletes a limit. A value without a limit of its own falls back to the key's limit."""

@@ -17,8 +17,10 @@ class Overload(Resource[OverloadView]):
     async def get(self, *, consistency: Consistency | None = "leader") -> OverloadView:
         """Returns the current load-shedding stage and the work that it reduces."""
         params = {"consistency": consistency}
-        return await self._ask(OverloadView, "GET", "/v1/cluster/overload", params=params)
+        return await self._request(OverloadView, "GET", "/v1/cluster/overload", params=params)
 
     async def set(self, stage: int | None) -> OverloadView:
         """Fixes the stage until the leader changes. None returns to automatic control."""
-        return await self._ask(OverloadView, "POST", "/v1/cluster/overload", OverloadRequest(stage))
+        return await self._request(
+            OverloadView, "POST", "/v1/cluster/overload", OverloadRequest(stage)
+        )

@@ -87,7 +87,7 @@ class Messages(Resource[MessageView]):
         if there is no room, and NotFound if there is no such job."""
         text = payloads.encode(payload)
         if isinstance(payload, Raw):  # Text that is more than one value could add fields.
-            _read(text, Raw, "the message")
+            _decode_as(text, Raw, "the message")
         body = {"payload": Raw(text), "topic": topic, "expects_reply": expects_reply}
         headers = None if idempotency_key is None else {"Idempotency-Key": idempotency_key}
         if isinstance(to, JobRequest):
@@ -97,27 +97,29 @@ class Messages(Resource[MessageView]):
             body |= {"task": _task_name(to), "unique_key": to.key, "queue": to.queue}
         else:
             path = path_of("jobs", _id_of(to), "messages")
-        return await self._ask(SentMessage, "POST", path, body, headers=headers)
+        return await self._request(SentMessage, "POST", path, body, headers=headers)
 
     async def _submit_or_send(
         self, job: JobRequest, body: dict[str, Any], headers: dict[str, str] | None
     ) -> SentMessage:
-        large = self._client._large_payloads
-        (stored,) = await large.offload((job,))
-        body = {**body, "job": Raw(texts_of([stored])[0])}
-        give_up_at, pause = sync_async_bridge.now() + CLOSED_SECONDS, PAUSE_SECONDS
+        large_payloads = self._client._large_payloads
+        (offloaded,) = await large_payloads.offload((job,))
+        body = {**body, "job": Raw(texts_of([offloaded])[0])}
+        deadline, pause = sync_async_bridge.now() + CLOSED_SECONDS, PAUSE_SECONDS
         while True:
             try:
-                sent = await self._ask(SentMessage, "POST", "/v1/messages", body, headers=headers)
+                sent = await self._request(
+                    SentMessage, "POST", "/v1/messages", body, headers=headers
+                )
                 break
             except MailboxClosed as error:
-                if error.code != MailboxClosed.code or sync_async_bridge.now() >= give_up_at:
+                if error.code != MailboxClosed.code or sync_async_bridge.now() >= deadline:
                     raise
             with waiting_for_others():  # The job is about to end, and then its key is free.
                 await sync_async_bridge.sleep(pause)
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
-        if stored is not job:
-            await large.mark_used((job,), (stored,), (sent.job_id,))
+        if offloaded is not job:
+            await large_payloads.mark_used((job,), (offloaded,), (sent.job_id,))
         return sent
 
     async def submit_or_send(
@@ -166,7 +168,7 @@ class Messages(Resource[MessageView]):
         idempotency_key: str | None = None,
     ) -> Any:
         """Sends a message and returns the function's reply. Raises as `send` and `reply` do."""
-        _give_up_at(timeout)  # A wrong timeout or type must not send the message.
+        _deadline_after(timeout)  # A wrong timeout or type must not send the message.
         payloads.decoder_for(returns, "the reply")
         sent = await self.send(
             to, payload, topic=topic, expects_reply=True, idempotency_key=idempotency_key
@@ -182,18 +184,21 @@ class Messages(Resource[MessageView]):
         first. After ResultTimeout the message stays in the mailbox, and you can wait again."""
         path = path_of("jobs", job_id, "messages", message_id)
         view = await self._poll(MessageView, path, timeout, _is_settled)
-        about = f"message {message_id}"
+        message_label = f"message {message_id}"
         if view.status == "replied":
-            return _read(payloads.encode(view.output), returns, f"the reply to {about}")
+            return _decode_as(
+                payloads.encode(view.output), returns, f"the reply to {message_label}"
+            )
         if view.status == "rejected":
             raise MessageRejected(str(view.output), job_id=job_id, message_id=message_id)
         if _is_settled(view):
             was_received = view.status == "unanswered"
-            what = "replying to" if was_received else "receiving"
-            text = f"Job {job_id} has ended without {what} {about}."
+            action = "replying to" if was_received else "receiving"
+            text = f"Job {job_id} has ended without {action} {message_label}."
             raise NoReply(text, job_id=job_id, message_id=message_id, was_received=was_received)
         raise ResultTimeout(
-            f"Job {job_id} has not replied to {about} in time. The message is {view.status} and "
+            f"Job {job_id} has not replied to {message_label} in time. The message is "
+            f"{view.status} and "
             f"stays in the mailbox: wait again with messages.reply({job_id!r}, {message_id!r})."
         )
 
@@ -214,7 +219,7 @@ class Messages(Resource[MessageView]):
         view = await self.published(of, name, wait=wait)
         if view.published_at is None:
             return None
-        return _read(payloads.encode(view.payload), returns, f"the state {name!r}")
+        return _decode_as(payloads.encode(view.payload), returns, f"the state {name!r}")
 
     async def published(self, of: Address, name: str, *, wait: Duration | None = 0) -> StateView:
         """Returns a published value with its publication time, which is None if there is no
@@ -228,7 +233,7 @@ class Messages(Resource[MessageView]):
         """Returns whether the job accepts messages, how many are unread, and its published
         state."""
         path = path_of("jobs", await self._job_id(of), "mailbox")
-        return await self._ask(MailboxView, "GET", path, params={"consistency": consistency})
+        return await self._request(MailboxView, "GET", path, params={"consistency": consistency})
 
     async def iterate(
         self, of: Address, *, status: Literal["unread", "received"] | None = None
@@ -243,38 +248,36 @@ class Messages(Resource[MessageView]):
         async for view in items_of(self._transport, "/v1/messages/undelivered", Page[MessageView]):
             yield view
 
-    async def _job_id(self, of: Address) -> str:
-        if not isinstance(of, ByKey):
-            return _id_of(of)
-        task = _task_name(of)
-        found = (await self._client.jobs.list(name=task, key=of.key, queue=of.queue)).items
-        found = [job for job in found if not job.finished] or found
-        if not found:
+    async def _job_id(self, address: Address) -> str:
+        if not isinstance(address, ByKey):
+            return _id_of(address)
+        task = _task_name(address)
+        jobs = (await self._client.jobs.list(name=task, key=address.key, queue=address.queue)).items
+        jobs = [job for job in jobs if not job.finished] or jobs
+        if not jobs:
             raise NotFound(f"No job of task {task!r} has this unique key.", code="unknown_job")
-        if len({job.id for job in found}) > 1:
+        if len({job.id for job in jobs}) > 1:
             raise QuorateError("Jobs in several queues have this unique key. Name the queue.")
-        return found[0].id
+        return jobs[0].id
 
     async def _poll(
         self, view: type[V], path: str, timeout: Duration | None, is_done: Callable[[V], bool]
     ) -> V:
         """Long-polls `path` until `is_done` accepts a response or time is up. Returns the last
         one."""
-        give_up_at = _give_up_at(timeout)
+        deadline = _deadline_after(timeout)
         with waiting_for_others():
             while True:
-                seconds = round(
-                    max(min(WAIT_SECONDS, give_up_at - sync_async_bridge.now()), 0.0), 3
-                )
-                found = await self._ask(
+                seconds = round(max(min(WAIT_SECONDS, deadline - sync_async_bridge.now()), 0.0), 3)
+                response = await self._request(
                     view, "GET", path, params={"wait": seconds or None},
                     answer_seconds=ATTEMPT_TIMEOUT_SECONDS + seconds,
                 )  # fmt: skip
-                if is_done(found) or sync_async_bridge.now() >= give_up_at:
-                    return found
+                if is_done(response) or sync_async_bridge.now() >= deadline:
+                    return response
 
 
-def _give_up_at(timeout: Duration | None) -> float:
+def _deadline_after(timeout: Duration | None) -> float:
     seconds = float("inf") if timeout is None else to_seconds(timeout)
     return sync_async_bridge.now() + seconds
 
@@ -288,15 +291,15 @@ def _task_name(address: ByKey) -> str:
 
 
 def _id_of(job: object) -> str:
-    found = getattr(job, "id", job)
-    if not isinstance(found, str) or isinstance(job, MessageView):
+    job_id = getattr(job, "id", job)
+    if not isinstance(job_id, str) or isinstance(job, MessageView):
         raise TypeError(
             f"Name the job by its id as text, its handle or ByKey(task, key), not by {job!r:.100}."
         )
-    return found
+    return job_id
 
 
-def _read(text: bytes, kind: Any, what: str) -> Any:
+def _decode_as(text: bytes, kind: Any, what: str) -> Any:
     try:
         if kind is Raw:
             return msgspec.json.decode(text, type=Raw)

@@ -23,14 +23,16 @@ class Members(Resource[MemberView]):
     async def list(self, *, consistency: Consistency | None = None) -> Sequence[MemberView]:
         """Returns all members, both voters and learners."""
         params = {"consistency": consistency}
-        return (await self._ask(MembersAnswer, "GET", "/v1/cluster/members", params=params)).members
+        return (
+            await self._request(MembersAnswer, "GET", "/v1/cluster/members", params=params)
+        ).members
 
     async def add(self, member_id: str, *, learner: bool = False) -> Sequence[MemberView]:
         """Adds a node that is, or will be, started with `--join`, or promotes a learner. Raises
         Conflict if it is already a member, or if another membership change is in progress."""
         body = MemberRequest(member_id, learner)
         path = "/v1/cluster/members"
-        return (await self._ask(MembersAnswer, "POST", path, body, replayable=False)).members
+        return (await self._request(MembersAnswer, "POST", path, body, replayable=False)).members
 
     async def remove(
         self,
@@ -54,18 +56,21 @@ class Members(Resource[MemberView]):
             HistoryAtRisk: The copying has stalled or is impossible.
         """
         params = {"force": "true"} if force else None
-        least, give_up_at = -1, 0.0
+        fewest_entries, deadline = -1, 0.0
         while True:
             try:
-                path = self._at(member_id)
-                found = await self._ask(
+                path = self._item_path(member_id)
+                response = await self._request(
                     MembersAnswer, "DELETE", path, params=params, replayable=False
                 )
-                return found.members
+                return response.members
             except HistoryAtRisk as risk:
-                if least < 0 or risk.entries < least:
-                    least, give_up_at = risk.entries, sync_async_bridge.now() + to_seconds(timeout)
-                if not risk.is_passing or sync_async_bridge.now() >= give_up_at:
+                if fewest_entries < 0 or risk.entries < fewest_entries:
+                    fewest_entries, deadline = (
+                        risk.entries,
+                        sync_async_bridge.now() + to_seconds(timeout),
+                    )
+                if not risk.is_passing or sync_async_bridge.now() >= deadline:
                     raise
                 if on_risk is not None:
                     on_risk(risk)
@@ -80,20 +85,20 @@ class Members(Resource[MemberView]):
     ) -> MemberView:
         """Waits until the member is a voter. Raises NotCaughtUp after `timeout`, or at once if its
         disk is full. `on_silence` is called once with a message if the member is unreachable."""
-        begun_at = sync_async_bridge.now()
-        give_up_at = begun_at + to_seconds(timeout)
+        started_at = sync_async_bridge.now()
+        deadline = started_at + to_seconds(timeout)
         while True:
-            found = next((m for m in await self.list() if m.id == member_id), None)
-            if found is None:
+            member = next((m for m in await self.list() if m.id == member_id), None)
+            if member is None:
                 raise NotFound(f"the node {member_id} is not a member of the cluster")
-            if found.standing == "voter":
-                return found
-            if found.disk_full:
+            if member.standing == "voter":
+                return member
+            if member.disk_full:
                 raise NotCaughtUp(
                     f"the node {member_id} cannot catch up with the Raft log, because its disk is "
                     "full: free space there, and the node becomes a voter once it has caught up"
                 )
-            if sync_async_bridge.now() >= give_up_at:
+            if sync_async_bridge.now() >= deadline:
                 raise NotCaughtUp(
                     f"the wait timed out, and the added node {member_id} is not a voter yet: "
                     "check that it was started with an empty data folder, --join and --peers, and "
@@ -101,8 +106,8 @@ class Members(Resource[MemberView]):
                 )
             if (
                 on_silence is not None
-                and not found.connected
-                and sync_async_bridge.now() > begun_at + SILENT_S
+                and not member.connected
+                and sync_async_bridge.now() > started_at + SILENT_S
             ):
                 on_silence(
                     f"{member_id} cannot be reached yet: if it is not running, check its "

@@ -26,13 +26,13 @@ class Reports(Resource[ReportRow]):
         self, by: By = "task", *, span: Span = "day", order: Order = "jobs", limit: int = 100
     ) -> ReportAnswer:
         """Returns the rows of `get` together with explanatory `notes`."""
-        asked = {"by": by, "span": span, "order": order, "limit": limit}
-        return await self._ask(ReportAnswer, "GET", "/v1/stats/report", params=asked)
+        params = {"by": by, "span": span, "order": order, "limit": limit}
+        return await self._request(ReportAnswer, "GET", "/v1/stats/report", params=params)
 
     async def csv(
         self, by: By = "task", *, span: Span = "day", order: Order = "jobs", limit: int = 10_000
     ) -> str:
         """Returns the rows of `get` as CSV. For Excel, save the text with encoding `utf-8-sig`."""
-        asked = {"by": by, "span": span, "order": order, "limit": limit}
-        response = await self._transport.request("GET", "/v1/stats/report.csv", params=asked)
+        params = {"by": by, "span": span, "order": order, "limit": limit}
+        response = await self._transport.request("GET", "/v1/stats/report.csv", params=params)
         return response.body.decode("utf-8-sig")

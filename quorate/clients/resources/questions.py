@@ -51,5 +51,5 @@ class Questions(Listed[QuestionView], Readable[QuestionView]):
             Conflict: The question was already answered.
         """
         body = AnswerRequest(msgspec.Raw(payloads.encode(value)))
-        path = self._at(question_id, "answer")
-        return await self._ask(QuestionView, "POST", path, body, replayable=False)
+        path = self._item_path(question_id, "answer")
+        return await self._request(QuestionView, "POST", path, body, replayable=False)

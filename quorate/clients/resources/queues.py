@@ -54,11 +54,12 @@ class Queues(Paged[QueueView], Readable[QueueView]):
                 free slot.
         """
         body = QueueChange(
-            paused=_given(paused), note=_given(note), jobs_max=jobs_max, concurrency=concurrency,
+            paused=_none_to_unset(paused), note=_none_to_unset(note), jobs_max=jobs_max,
+            concurrency=concurrency,
             rate=rate, burst=burst, fair_by=fair_by, weight=weight, aging_seconds=aging_seconds,
             by_deadline=by_deadline, sticky_by=sticky_by,
         )  # fmt: skip
-        return await self._ask(QueueView, "PATCH", self._at(name), body)
+        return await self._request(QueueView, "PATCH", self._item_path(name), body)
 
     async def pause(self, name: str, *, note: str | None = None) -> QueueView:
         """Stops starting jobs from the queue. Running jobs continue."""
@@ -79,8 +80,8 @@ class Queues(Paged[QueueView], Readable[QueueView]):
         total = PurgedQueue(0, more=True)
         while total.more:
             body = PurgeQueueRequest(undo=total.undo)
-            path = self._at(name, "purge")
-            part = await self._ask(
+            path = self._item_path(name, "purge")
+            part = await self._request(
                 PurgedQueue, "POST", path, body, replayable=False, answer_seconds=MANY_SECONDS
             )
             undo = total.undo or part.undo
@@ -115,10 +116,10 @@ class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
             probe_seconds: How often an open breaker lets one job through. The default is 30.
         """
         body = NameChange(
-            paused=_given(paused), note=_given(note), concurrency=concurrency, rate=rate,
-            burst=burst, breaker=breaker, probe_seconds=probe_seconds,
+            paused=_none_to_unset(paused), note=_none_to_unset(note), concurrency=concurrency,
+            rate=rate, burst=burst, breaker=breaker, probe_seconds=probe_seconds,
         )  # fmt: skip
-        return await self._ask(TaskNameView, "PATCH", self._at(name), body)
+        return await self._request(TaskNameView, "PATCH", self._item_path(name), body)
 
     async def pause(self, name: str, *, note: str | None = None) -> TaskNameView:
         """Stops starting jobs of this task. Running jobs continue."""
@@ -138,12 +139,12 @@ class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
         """Stores the default options of tasks for these queues. Workers call this when they
         start."""
         body = DeclareRequest(dict(tasks), [*queues], release, replace)
-        return await self._ask(DeclareAnswer, "POST", f"/v1/{self.path}", body)
+        return await self._request(DeclareAnswer, "POST", f"/v1/{self.path}", body)
 
     async def forget(self, name: str) -> None:
         """Deletes the declared options of a task. The next worker that starts with the task
         declares them again."""
-        await self._transport.request("DELETE", self._at(name, "options"))
+        await self._transport.request("DELETE", self._item_path(name, "options"))
 
     async def open_breaker(self, name: str, *, note: str = "") -> TaskNameView:
         """Opens the task's circuit breaker. Its jobs wait, except for one probe at a time, until a
@@ -155,8 +156,8 @@ class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
         return await self._post(name, "breaker", BreakerRequest(False))
 
     async def _post(self, name: str, verb: str, body: object) -> TaskNameView:
-        return await self._ask(TaskNameView, "POST", self._at(name, verb), body)
+        return await self._request(TaskNameView, "POST", self._item_path(name, verb), body)
 
 
-def _given(value: T | None) -> T | UnsetType:
+def _none_to_unset(value: T | None) -> T | UnsetType:
     return UNSET if value is None else value

@@ -32,7 +32,7 @@ class Scaling(Resource[PoolView]):
             minimum: The least number of workers by time of day, such as "mon-fri 08:00-18:00=5".
             timezone: The time zone of `minimum`. Defaults to UTC.
         """
-        asked = {"pool": pool, "target_seconds": target_seconds, "worker_slots": worker_slots}
+        params = {"pool": pool, "target_seconds": target_seconds, "worker_slots": worker_slots}
         periods = minimum if isinstance(minimum, str) else ";".join(minimum)
-        asked |= {"minimum": periods or None, "timezone": timezone}
-        return (await self._ask(ScalingAnswer, "GET", "/v1/scaling", params=asked)).items
+        params |= {"minimum": periods or None, "timezone": timezone}
+        return (await self._request(ScalingAnswer, "GET", "/v1/scaling", params=params)).items

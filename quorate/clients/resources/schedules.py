@@ -108,10 +108,10 @@ class Schedules(Resource[ScheduleView]):
         Raises:
             Conflict: A schedule with this `id` exists.
         """
-        when = _when(schedule, every, every_seconds, at, any_of)
-        body = schedule_fields({"name": name, "id": id, **when, **options})
+        trigger = _single_trigger(schedule, every, every_seconds, at, any_of)
+        body = schedule_fields({"name": name, "id": id, **trigger, **options})
         body = with_payload(body, payload)
-        return await self._ask(ScheduleView, "POST", "/v1/schedules", body)
+        return await self._request(ScheduleView, "POST", "/v1/schedules", body)
 
     async def put(
         self,
@@ -130,8 +130,8 @@ class Schedules(Resource[ScheduleView]):
 
         Raises Conflict (code version_mismatch) if the stored version differs from `if_version`.
         """
-        when = _when(schedule, every, None, at, any_of)
-        body = with_payload(schedule_fields({"name": name, **when, **options}), payload)
+        trigger = _single_trigger(schedule, every, None, at, any_of)
+        body = with_payload(schedule_fields({"name": name, **trigger, **options}), payload)
         return await self._change("PUT", schedule_id, body, if_version)
 
     async def change(
@@ -153,8 +153,8 @@ class Schedules(Resource[ScheduleView]):
         self, *, consistency: Consistency | None = None
     ) -> AsyncIterator[ScheduleView]:
         """Yields all schedules in order of id, fetching one page at a time."""
-        asked = {"limit": PAGE_SCHEDULES, "consistency": consistency}
-        async for view in items_of(self._transport, "/v1/schedules", Page[ScheduleView], **asked):
+        params = {"limit": PAGE_SCHEDULES, "consistency": consistency}
+        async for view in items_of(self._transport, "/v1/schedules", Page[ScheduleView], **params):
             yield view
 
     async def get(
@@ -165,17 +165,19 @@ class Schedules(Resource[ScheduleView]):
 
     async def delete(self, schedule_id: str) -> None:
         """Deletes the schedule. The jobs that it has started remain."""
-        await self._transport.request("DELETE", self._at(schedule_id))
+        await self._transport.request("DELETE", self._item_path(schedule_id))
 
     async def pause(self, schedule_id: str, note: str | None = None) -> ScheduleView:
         """Pauses the schedule, so that it starts no runs until `resume`."""
-        path = self._at(schedule_id, "pause")
-        return await self._ask(ScheduleView, "POST", path, PauseRequest(note))
+        path = self._item_path(schedule_id, "pause")
+        return await self._request(ScheduleView, "POST", path, PauseRequest(note))
 
     async def resume(self, schedule_id: str) -> ScheduleResumed:
         """Resumes the schedule at its next future run, and reports the runs that the pause
         skipped."""
-        return await self._ask(ScheduleResumed, "POST", self._at(schedule_id, "resume"), {})
+        return await self._request(
+            ScheduleResumed, "POST", self._item_path(schedule_id, "resume"), {}
+        )
 
     async def trigger(
         self,
@@ -198,8 +200,8 @@ class Schedules(Resource[ScheduleView]):
             body["payload"] = payload
         if overlap is not None:
             body["overlap"] = overlap
-        path = self._at(schedule_id, "trigger")
-        return (await self._ask(Triggered, "POST", path, body, replayable=False)).job_id
+        path = self._item_path(schedule_id, "trigger")
+        return (await self._request(Triggered, "POST", path, body, replayable=False)).job_id
 
     async def backfill(
         self,
@@ -230,15 +232,15 @@ class Schedules(Resource[ScheduleView]):
                 leaves none, the result's `backfill_id` is None.
         """
         body: dict[str, Any] = {"from": to_date_or_time(start), "to": to_date_or_time(end)}
-        more = {
+        optional_fields = {
             "overlap": overlap, "per_minute": per_minute, "note": note,
             "max_parallel": max_parallel, "order": order, "skip_succeeded": skip_succeeded or None,
         }  # fmt: skip
-        body |= {name: value for name, value in more.items() if value is not None}
+        body |= {name: value for name, value in optional_fields.items() if value is not None}
         if dry_run:
             body["dry_run"] = True
-        path = self._at(schedule_id, "backfill")
-        return await self._ask(Backfill, "POST", path, body, replayable=dry_run)
+        path = self._item_path(schedule_id, "backfill")
+        return await self._request(Backfill, "POST", path, body, replayable=dry_run)
 
     async def rerun(
         self,
@@ -264,29 +266,31 @@ class Schedules(Resource[ScheduleView]):
             [*steps], downstream, only_failed, ignore_missing, dry_run,
             from_=to_date_or_time(start), to=to_date_or_time(end), max_parallel=max_parallel,
         )  # fmt: skip
-        path = self._at(schedule_id, "rerun")
-        return await self._ask(RerunAnswer, "POST", path, body, replayable=dry_run)
+        path = self._item_path(schedule_id, "rerun")
+        return await self._request(RerunAnswer, "POST", path, body, replayable=dry_run)
 
     async def backfills(
         self, schedule_id: str, *, consistency: Consistency | None = None
     ) -> Sequence[BackfillProgress]:
         """Returns the progress of the schedule's backfills."""
-        path, params = self._at(schedule_id, "backfills"), {"consistency": consistency}
-        return (await self._ask(Backfills, "GET", path, params=params)).items
+        path, params = self._item_path(schedule_id, "backfills"), {"consistency": consistency}
+        return (await self._request(Backfills, "GET", path, params=params)).items
 
     async def backfill_progress(
         self, schedule_id: str, backfill_id: int, *, consistency: Consistency | None = None
     ) -> BackfillProgress:
         """Returns the progress of one backfill."""
-        path = self._at(schedule_id, f"backfills/{backfill_id}")
-        return await self._ask(BackfillProgress, "GET", path, params={"consistency": consistency})
+        path = self._item_path(schedule_id, f"backfills/{backfill_id}")
+        return await self._request(
+            BackfillProgress, "GET", path, params={"consistency": consistency}
+        )
 
     async def stop_backfill(
         self, schedule_id: str, backfill_id: int, *, cancel_runs: bool = False
     ) -> None:
         """Stops a backfill from starting further runs. `cancel_runs` also cancels those that have
         started."""
-        path = self._at(schedule_id, f"backfills/{backfill_id}")
+        path = self._item_path(schedule_id, f"backfills/{backfill_id}")
         params = {"cancel_runs": "true" if cancel_runs else None}
         await self._transport.request("DELETE", path, params=params)
 
@@ -313,7 +317,9 @@ class Schedules(Resource[ScheduleView]):
             "cursor": cursor,
             "consistency": consistency,
         }
-        return await self._ask(RunDates, "GET", self._at(schedule_id, "dates"), params=params)
+        return await self._request(
+            RunDates, "GET", self._item_path(schedule_id, "dates"), params=params
+        )
 
     async def next(
         self,
@@ -332,7 +338,9 @@ class Schedules(Resource[ScheduleView]):
             "omitted": "true" if omitted else None,
             "consistency": consistency,
         }
-        return await self._ask(Forecast, "GET", self._at(schedule_id, "next"), params=params)
+        return await self._request(
+            Forecast, "GET", self._item_path(schedule_id, "next"), params=params
+        )
 
     async def preview(
         self,
@@ -349,15 +357,15 @@ class Schedules(Resource[ScheduleView]):
     ) -> Forecast:
         """Returns the next runs of a definition without storing it. `id` seeds jitter and cron's
         `H`."""
-        when = _when(schedule, every, None, at, any_of)
-        body = schedule_fields({"id": id, **when, **options})
-        more = {
+        trigger = _single_trigger(schedule, every, None, at, any_of)
+        body = schedule_fields({"id": id, **trigger, **options})
+        optional_fields = {
             "count": count,
             "after": None if after is None else to_rfc3339(after),
             "omitted": omitted or None,
         }
-        body |= {name: value for name, value in more.items() if value is not None}
-        return await self._ask(Forecast, "POST", "/v1/schedules/preview", body)
+        body |= {name: value for name, value in optional_fields.items() if value is not None}
+        return await self._request(Forecast, "POST", "/v1/schedules/preview", body)
 
     async def diff(
         self,
@@ -370,8 +378,8 @@ class Schedules(Resource[ScheduleView]):
         """Returns how `change` with these arguments would alter the next runs, without applying
         it."""
         params = {"count": count, "after": None if after is None else to_rfc3339(after)}
-        path, body = self._at(schedule_id, "diff"), change_fields(changes)
-        return await self._ask(ScheduleDiff, "POST", path, body, params=params)
+        path, body = self._item_path(schedule_id, "diff"), change_fields(changes)
+        return await self._request(ScheduleDiff, "POST", path, body, params=params)
 
     async def runs(
         self,
@@ -390,7 +398,9 @@ class Schedules(Resource[ScheduleView]):
             "cursor": cursor,
             "consistency": consistency,
         }
-        return await self._ask(Page[JobView], "GET", self._at(schedule_id, "runs"), params=params)
+        return await self._request(
+            Page[JobView], "GET", self._item_path(schedule_id, "runs"), params=params
+        )
 
     async def timeline(
         self,
@@ -401,8 +411,8 @@ class Schedules(Resource[ScheduleView]):
     ) -> Sequence[ScheduleEvent]:
         """Returns the schedule's events, newest first, including skipped runs and their reasons."""
         params = {"limit": limit, "consistency": consistency}
-        path = self._at(schedule_id, "timeline")
-        return (await self._ask(ScheduleTimeline, "GET", path, params=params)).events
+        path = self._item_path(schedule_id, "timeline")
+        return (await self._request(ScheduleTimeline, "GET", path, params=params)).events
 
     async def ensure(self, spec: ScheduleSpec) -> ScheduleView:
         """Creates or updates the stored schedule so that it matches `spec`."""
@@ -413,13 +423,13 @@ class Schedules(Resource[ScheduleView]):
     ) -> ScheduleChange:
         # A conditional change is not resent, because it would conflict with its own first attempt.
         headers = None if if_version is None else {"If-Match": f'"{if_version}"'}
-        return await self._ask(
-            ScheduleChange, method, self._at(schedule_id), body,
+        return await self._request(
+            ScheduleChange, method, self._item_path(schedule_id), body,
             headers=headers, replayable=if_version is None,
         )  # fmt: skip
 
 
-def _when(
+def _single_trigger(
     schedule: str | None,
     every: Duration | None,
     every_seconds: float | None,
@@ -427,13 +437,13 @@ def _when(
     any_of: Sequence[Trigger] | None,
 ) -> dict[str, Any]:
     """Returns the one trigger argument that is set. Raises ValueError for none or several."""
-    given = {
+    candidates = {
         "schedule": schedule, "every": every, "every_seconds": every_seconds, "at": at,
         "any_of": any_of,
     }  # fmt: skip
-    chosen = {name: value for name, value in given.items() if value is not None}
-    if len(chosen) != 1:
+    triggers = {name: value for name, value in candidates.items() if value is not None}
+    if len(triggers) != 1:
         raise ValueError(
             "a schedule needs exactly one of the arguments `schedule`, `every`, `at` and `any_of`"
         )
-    return chosen
+    return triggers

@@ -75,24 +75,26 @@ class Templates(Named[TemplateView]):
 
     async def version(self, name: str, version: int | str) -> TemplateView:
         """Returns one version of a template, by number or tag."""
-        return await self._ask(
-            TemplateView, "GET", self._at(name), params={"version": str(version)}
+        return await self._request(
+            TemplateView, "GET", self._item_path(name), params={"version": str(version)}
         )
 
     async def history(self, name: str) -> TemplateHistory:
         """Returns a template's versions and activations, newest first."""
-        return await self._ask(TemplateHistory, "GET", self._at(name, "history"))
+        return await self._request(TemplateHistory, "GET", self._item_path(name, "history"))
 
     async def diff(
         self, name: str, before: int | str | None = None, after: int | str | None = None
     ) -> TemplateDiff:
         """Compares two versions. By default, compares the active version with its predecessor."""
         params = {"before": before, "after": after}
-        return await self._ask(TemplateDiff, "GET", self._at(name, "diff"), params=params)
+        return await self._request(
+            TemplateDiff, "GET", self._item_path(name, "diff"), params=params
+        )
 
     async def plan(self, name: str, content: TemplateContent | Mapping[str, Any]) -> TemplateDiff:
         """Returns what `set` would change with this content, without storing anything."""
-        return await self._ask(TemplateDiff, "POST", self._at(name, "plan"), content)
+        return await self._request(TemplateDiff, "POST", self._item_path(name, "plan"), content)
 
     async def compare(
         self, digests: Mapping[str, str], *, source: str | None = None
@@ -100,7 +102,7 @@ class Templates(Named[TemplateView]):
         """Finds the templates whose stored content differs from `digests` (name -> digest). With
         `source`, compares against the content that this application last declared."""
         body = CompareRequest(dict(digests), source)
-        return await self._ask(ComparedTemplates, "POST", "/v1/templates/compare", body)
+        return await self._request(ComparedTemplates, "POST", "/v1/templates/compare", body)
 
     async def bring(self, name: str, content: bytes, source: str) -> TemplateView:
         """Stores a template that the application `source` declares. Declaring the same content
@@ -144,7 +146,7 @@ class Templates(Named[TemplateView]):
     async def delete(self, name: str, *, if_version: int | None = None) -> None:
         """Deletes a template. Jobs, schedules and workflows created from it remain."""
         params = {"if_version": if_version}
-        await self._transport.request("DELETE", self._at(name), params=params)
+        await self._transport.request("DELETE", self._item_path(name), params=params)
 
     async def activate(
         self,
@@ -168,31 +170,33 @@ class Templates(Named[TemplateView]):
         body = ActivateRequest(version, reason, if_version, pending, replay_failed)
         total = part = await self._activate(name, body)
         while part.more:
-            rest = ActivateRequest(total.version, reason, total.version, pending, replay_failed)
-            part = await self._activate(name, rest)
+            next_request = ActivateRequest(
+                total.version, reason, total.version, pending, replay_failed
+            )
+            part = await self._activate(name, next_request)
             total = add_activation_counts(total, part)
         return total
 
     async def _activate(self, name: str, body: ActivateRequest) -> ActivatedTemplate:
-        return await self._ask(
-            ActivatedTemplate, "POST", self._at(name, "activate"), body,
+        return await self._request(
+            ActivatedTemplate, "POST", self._item_path(name, "activate"), body,
             answer_seconds=ACTIVATION_SECONDS,
         )  # fmt: skip
 
     async def tag(self, name: str, tag: str, version: int | str) -> TemplateView:
         """Points a tag at a version. A tagged version is never pruned."""
-        return await self._ask(
-            TemplateView, "PUT", self._at(name, "tags", tag), TagRequest(version)
+        return await self._request(
+            TemplateView, "PUT", self._item_path(name, "tags", tag), TagRequest(version)
         )
 
     async def untag(self, name: str, tag: str) -> None:
         """Deletes a tag."""
-        await self._transport.request("DELETE", self._at(name, "tags", tag))
+        await self._transport.request("DELETE", self._item_path(name, "tags", tag))
 
     async def share(self, name: str, *tenants: str) -> TemplateView:
         """Replaces the list of tenants that may use the template. "*" means all tenants."""
         body = ShareRequest([*tenants])
-        return await self._ask(TemplateView, "PUT", self._at(name, "sharing"), body)
+        return await self._request(TemplateView, "PUT", self._item_path(name, "sharing"), body)
 
     async def preview(
         self,
@@ -203,7 +207,7 @@ class Templates(Named[TemplateView]):
     ) -> FilledAnswer:
         """Returns the template filled in with `parameters`, without submitting anything."""
         body = FillRequest(dict(parameters or {}), version)
-        return await self._ask(FilledAnswer, "POST", self._at(name, "preview"), body)
+        return await self._request(FilledAnswer, "POST", self._item_path(name, "preview"), body)
 
     async def submit(
         self,
@@ -221,17 +225,17 @@ class Templates(Named[TemplateView]):
             dict(parameters or {}), version, key, run_at,
             None if delay is None else to_seconds(delay),
         )  # fmt: skip
-        path = self._at(name, "submit")
+        path = self._item_path(name, "submit")
         response = await self._transport.request("POST", path, payloads.encode(body))
-        made = response.json()
+        created = response.json()
         client = self._client
-        if "steps" in made:
+        if "steps" in created:
             view = read(response.body, WorkflowView)
             claim(client.workflows._cancel_all, [(view.id, key)])
             return Run(client.workflows, view.id, view)
-        if "schedule_id" in made and "attempt" not in made:
+        if "schedule_id" in created and "attempt" not in created:
             return read(response.body, ScheduleView)
-        handle = Handle[Any](client, made["job_id"])
+        handle = Handle[Any](client, created["job_id"])
         handle.is_new = response.status == CREATED
         claim(client.jobs.cancel_many, [(handle.id, key)])
         return handle

@@ -18,7 +18,7 @@ class Undo(Resource[UndoableView]):
 
     async def list(self) -> Sequence[UndoableView]:
         """Returns the operations that can still be undone, newest first."""
-        return (await self._ask(Items[UndoableView], "GET", "/v1/undo")).items
+        return (await self._request(Items[UndoableView], "GET", "/v1/undo")).items
 
     async def run(
         self,
@@ -31,9 +31,9 @@ class Undo(Resource[UndoableView]):
         result. `tell` is called with the number of jobs restored so far."""
         while True:
             body = TakeBackRequest(dry_run=dry_run)
-            answer = await self._ask(
-                TakeBackAnswer, "POST", self._at(undo_id), body, answer_seconds=MANY_SECONDS
+            response = await self._request(
+                TakeBackAnswer, "POST", self._item_path(undo_id), body, answer_seconds=MANY_SECONDS
             )
-            if not answer.more:
-                return answer
-            tell(answer.undone)
+            if not response.more:
+                return response
+            tell(response.undone)

@@ -22,11 +22,11 @@ class Workers(Listed[WorkerView]):
 
     async def releases(self) -> Sequence[ReleaseView]:
         """Returns the number of workers and of waiting jobs for each release of the user's code."""
-        return (await self._ask(ReleasesAnswer, "GET", self._at("releases"))).items
+        return (await self._request(ReleasesAnswer, "GET", self._item_path("releases"))).items
 
     async def drain(self, worker_id: str) -> Any:
         """Tells a worker to finish its running jobs and then exit."""
-        return await self._transport.json("POST", self._at(worker_id, "drain"))
+        return await self._transport.json("POST", self._item_path(worker_id, "drain"))
 
     async def release(
         self, pool: str, count: int | None = None, *, keep: int | None = None
@@ -34,11 +34,13 @@ class Workers(Listed[WorkerView]):
         """Drains `count` workers of a pool, choosing those with the least work to lose, and returns
         them. With `keep`, drains all but that many, and also returns those already draining."""
         body = PoolReleaseRequest(pool, count, keep)
-        again = keep is not None
+        is_replayable = keep is not None
         return (
-            await self._ask(ReleasedAnswer, "POST", self._at("release"), body, replayable=again)
+            await self._request(
+                ReleasedAnswer, "POST", self._item_path("release"), body, replayable=is_replayable
+            )
         ).items
 
     async def remove(self, worker_id: str) -> None:
         """Deregisters the worker. Its running jobs are assigned to other workers."""
-        await self._transport.request("DELETE", self._at(worker_id))
+        await self._transport.request("DELETE", self._item_path(worker_id))

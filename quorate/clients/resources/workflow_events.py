@@ -32,4 +32,4 @@ class Events(Resource[SentEvent]):
         if ttl is not None:
             body.ttl_seconds = to_seconds(ttl)
         headers = {"Idempotency-Key": uuid4().hex}
-        return await self._ask(SentEvent, "POST", self._at(name), body, headers=headers)
+        return await self._request(SentEvent, "POST", self._item_path(name), body, headers=headers)

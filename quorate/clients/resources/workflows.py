@@ -80,7 +80,7 @@ class Workflows(Resource[WorkflowView]):
     def __init__(self, transport: Transport, large_outputs: LargeOutputs) -> None:
         super().__init__(transport)
         self.large_outputs = large_outputs
-        self._large = LargePayloads(transport, large_outputs)
+        self._large_payloads = LargePayloads(transport, large_outputs)
 
     async def submit(
         self,
@@ -102,7 +102,7 @@ class Workflows(Resource[WorkflowView]):
             keys: The default limit keys of its jobs.
             timeout: The time after which an unfinished workflow fails.
         """
-        graph: Any = await self._large.steps(list(steps))
+        graph: Any = await self._large_payloads.steps(list(steps))
         body = WorkflowRequest(name, graph, key, keys=None if keys is None else dict(keys))
         if priority is not None or comes_first():
             body.priority = FIRST if priority is None else priority  # type: ignore[assignment]
@@ -116,7 +116,7 @@ class Workflows(Resource[WorkflowView]):
             response = await self._post(body)
         view = read(response.body, WorkflowView)
         if response.status == 200 and view.status in BAD and is_repeated():
-            view = await self._repeat(view, body)
+            view = await self._retry_or_resubmit(view, body)
         claim(self._cancel_all, [(view.id, key)])
         return view
 
@@ -133,15 +133,15 @@ class Workflows(Resource[WorkflowView]):
             "POST", "/v1/workflows", as_data(payloads.encode(body))
         )
 
-    async def _repeat(self, view: WorkflowView, body: WorkflowRequest) -> WorkflowView:
+    async def _retry_or_resubmit(self, view: WorkflowView, body: WorkflowRequest) -> WorkflowView:
         """Retries a failed child workflow, or submits it anew if the cluster has forgotten it."""
         with suppress(Conflict):  # Somebody else has already retried it.
             try:
                 return await self.retry(view.id)
             except NotFound:
                 get_job = CURRENT.get()
-                anew = replace(body, key=f"{body.key} {get_job().attempt}")
-                return await self._ask(WorkflowView, "POST", "/v1/workflows", anew)
+                new_body = replace(body, key=f"{body.key} {get_job().attempt}")
+                return await self._request(WorkflowView, "POST", "/v1/workflows", new_body)
         return view
 
     async def _cancel_all(self, ids: Sequence[str]) -> None:
@@ -154,8 +154,8 @@ class Workflows(Resource[WorkflowView]):
     ) -> WorkflowView:
         """Returns a workflow. With `wait`, first waits up to that many seconds for it to finish."""
         params = {"wait": None if not wait else round(wait, 3), "consistency": consistency}
-        path, answer_seconds = self._at(workflow_id), 10.0 + (wait or 0.0)
-        return await self._ask(
+        path, answer_seconds = self._item_path(workflow_id), 10.0 + (wait or 0.0)
+        return await self._request(
             WorkflowView, "GET", path, params=params, answer_seconds=answer_seconds
         )
 
@@ -187,7 +187,7 @@ class Workflows(Resource[WorkflowView]):
         params["schedule"] = schedule
         for bound, time in (("since", since), ("until", until)):
             params[bound] = time.astimezone().isoformat() if time else None
-        return await self._ask(Page[WorkflowSummary], "GET", "/v1/workflows", params=params)
+        return await self._request(Page[WorkflowSummary], "GET", "/v1/workflows", params=params)
 
     async def iterate(self, **filters: Any) -> AsyncIterator[WorkflowSummary]:
         """Yields all workflows that match the filters of `list`, across pages."""
@@ -238,8 +238,8 @@ class Workflows(Resource[WorkflowView]):
             Conflict: The steps cannot run again. The message says why.
         """
         body = RerunRequest([*steps], downstream, only_failed, ignore_missing, dry_run)
-        path = self._at(workflow_id, "rerun")
-        return await self._ask(RerunAnswer, "POST", path, body, replayable=dry_run)
+        path = self._item_path(workflow_id, "rerun")
+        return await self._request(RerunAnswer, "POST", path, body, replayable=dry_run)
 
     async def mark(
         self,
@@ -251,14 +251,14 @@ class Workflows(Resource[WorkflowView]):
     ) -> WorkflowView:
         """Ends a step as completed or skipped without running it, and lets the workflow continue.
         Pass `output` if a later step reads the completed step's result."""
-        given = UNSET if output is UNSET else Raw(payloads.encode(output))
-        return await self._act(workflow_id, "mark", MarkRequest(step, status, given))
+        raw_output = UNSET if output is UNSET else Raw(payloads.encode(output))
+        return await self._act(workflow_id, "mark", MarkRequest(step, status, raw_output))
 
     async def _act(
         self, workflow_id: str, verb: str, body: object, *, replayable: bool = False
     ) -> WorkflowView:
-        path = self._at(workflow_id, verb)
-        return await self._ask(WorkflowView, "POST", path, body, replayable=replayable)
+        path = self._item_path(workflow_id, verb)
+        return await self._request(WorkflowView, "POST", path, body, replayable=replayable)
 
 
 def _is_cancelled(view: WorkflowView) -> bool:
@@ -266,10 +266,10 @@ def _is_cancelled(view: WorkflowView) -> bool:
     return view.status == "cancelled" or (view.reason or "").startswith("cancelled")
 
 
-def _held_back(view: WorkflowView) -> str:
+def _blocked_steps_text(view: WorkflowView) -> str:
     """Describes up to three blocked steps, for a timeout message."""
-    held = [step for step in view.steps if step.status == "running" and step.reason]
-    return "".join(f"; step {step.id} waits: {step.reason}" for step in held[:3])
+    blocked = [step for step in view.steps if step.status == "running" and step.reason]
+    return "".join(f"; step {step.id} waits: {step.reason}" for step in blocked[:3])
 
 
 class Run:
@@ -347,24 +347,28 @@ class Run:
             except Conflict as error:
                 if error.code != TooManyWaiting.code:
                     raise
-                kind = TooManyWaiting.__name__
+                error_type = TooManyWaiting.__name__
                 raise TooManyWaiting(
-                    error.message, job_id=self.id, error_type=kind, attempt=0
+                    error.message, job_id=self.id, error_type=error_type, attempt=0
                 ) from None
 
     async def _wait(self, timeout: Duration | None) -> WorkflowView:
         if self._pruned_response is not None:
             return self._pruned_response
-        give_up_at = None if timeout is None else sync_async_bridge.now() + to_seconds(timeout)
+        deadline = None if timeout is None else sync_async_bridge.now() + to_seconds(timeout)
         while True:
-            left = WAIT_SECONDS if give_up_at is None else give_up_at - sync_async_bridge.now()
-            view = await self._workflows.get(self.id, wait=max(0.0, min(WAIT_SECONDS, left)))
+            remaining_seconds = (
+                WAIT_SECONDS if deadline is None else deadline - sync_async_bridge.now()
+            )
+            view = await self._workflows.get(
+                self.id, wait=max(0.0, min(WAIT_SECONDS, remaining_seconds))
+            )
             if view.finished:
                 return view
-            if give_up_at is not None and sync_async_bridge.now() >= give_up_at:
+            if deadline is not None and sync_async_bridge.now() >= deadline:
                 raise ResultTimeout(
                     f"the wait timed out, and workflow {self.id} is still "
-                    f"{view.status}{_held_back(view)}"
+                    f"{view.status}{_blocked_steps_text(view)}"
                 )
 
     async def result(self, timeout: Duration | None = None) -> Any:
@@ -378,15 +382,15 @@ class Run:
         view = await self.wait(timeout)
         if view.status != "completed":
             raise WorkflowFailed(view.reason or f"workflow {self.id} {view.status}", view.id)
-        followed = (step for step in view.steps if step.status != "skipped")
-        sources = {edge.step for step in followed for edge in step.after}
-        ends = {
+        unskipped_steps = (step for step in view.steps if step.status != "skipped")
+        upstream_ids = {edge.step for step in unskipped_steps for edge in step.after}
+        final_outputs = {
             step.id: step.output
             for step in view.steps
-            if step.id not in sources and step.status == "completed"
+            if step.id not in upstream_ids and step.status == "completed"
         }
         for step in view.steps:
-            if step.job_id is not None and step.id in ends and step.output is None:
+            if step.job_id is not None and step.id in final_outputs and step.output is None:
                 await self._workflows._transport.require_shown(step.job_id)
-        ends = await self._workflows.large_outputs.load(ends)
-        return next(iter(ends.values())) if len(ends) == 1 else ends
+        final_outputs = await self._workflows.large_outputs.load(final_outputs)
+        return next(iter(final_outputs.values())) if len(final_outputs) == 1 else final_outputs

@@ -28,9 +28,9 @@ def safe(text: str) -> str:
 def logged_text(make: Callable[[], str], message: object, arguments: object) -> str:
     """Formats a log message with `make`, and falls back to the raw message and arguments. Like
     `logging` itself, it never raises for a bad format string."""
-    for each in (make, lambda: f"{message} {arguments}", lambda: str(message)):
+    for formatter in (make, lambda: f"{message} {arguments}", lambda: str(message)):
         with suppress(Exception):
-            return each()
+            return formatter()
     return f"(a {type(message).__name__} without a text)"
 
 

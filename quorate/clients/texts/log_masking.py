@@ -41,12 +41,14 @@ def hide(record: logging.LogRecord) -> None:
     """Masks secrets in a log record's message and traceback, in place."""
     for mask in _active_masks():
         text = text_of_record(record)
-        if (shown := mask(text)) != text:
-            record.msg, record.args = shown, ()
+        if (masked_text := mask(text)) != text:
+            record.msg, record.args = masked_text, ()
         if record.exc_info and record.exc_info[0] is not None:
             trace = record.exc_text or trace_of_record(record)
-            if (shown := mask(trace)) != trace:
-                record.exc_text = shown  # Handlers print this instead of formatting the exception.
+            if (masked_text := mask(trace)) != trace:
+                record.exc_text = (
+                    masked_text  # Handlers print this instead of formatting the exception.
+                )
 
 
 def hide_in_json(line: bytes) -> bytes:
@@ -68,17 +70,19 @@ def hide_in_text(text: str) -> str:
 def hide_in(event: Any) -> Any:
     """Masks secrets in a string, or in nested lists and dicts such as an error tracker's event.
     The local variables under a key `vars` are checked by their `repr`."""
-    return _hidden(event) if _active_masks() else event
+    return _mask_recursively(event) if _active_masks() else event
 
 
-def _hidden(value: Any) -> Any:
+def _mask_recursively(value: Any) -> Any:
     if isinstance(value, dict):
-        found = {name: _hidden(each) for name, each in value.items() if name != "vars"}
-        if isinstance(of_function := value.get("vars"), dict):
-            found["vars"] = {name: _masked_value(each) for name, each in of_function.items()}
-        return found
+        masked_dict = {
+            name: _mask_recursively(each) for name, each in value.items() if name != "vars"
+        }
+        if isinstance(frame_locals := value.get("vars"), dict):
+            masked_dict["vars"] = {name: _masked_value(each) for name, each in frame_locals.items()}
+        return masked_dict
     if isinstance(value, list):
-        return [_hidden(each) for each in value]
+        return [_mask_recursively(each) for each in value]
     return hide_in_text(value) if isinstance(value, str) else value
 
 
@@ -88,5 +92,5 @@ def _masked_value(value: Any) -> Any:
         text = repr(value)
     except Exception:
         return "(cannot be shown)"
-    shown = hide_in_text(text)
-    return value if shown == text else shown
+    masked_text = hide_in_text(text)
+    return value if masked_text == text else masked_text

@@ -44,11 +44,11 @@ class JsonLines(logging.Formatter):
 
 def configure(level: int | str, *, is_json: bool) -> None:
     """Sets up logging for a Quorate program, unless the application has already configured it."""
-    lines = logging.StreamHandler(sys.stderr)
-    lines.setFormatter(JsonLines() if is_json else logging.Formatter(TEXT))
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(JsonLines() if is_json else logging.Formatter(TEXT))
     if is_json:
-        lines.addFilter(extend.hook("logging.job_fields")(outside=None))
-    logging.basicConfig(level=level, handlers=[lines])
+        handler.addFilter(extend.hook("logging.job_fields")(outside=None))
+    logging.basicConfig(level=level, handlers=[handler])
 
 
 def is_default_handler(handler: logging.Handler) -> bool:

@@ -35,13 +35,13 @@ class Mask:
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         self._secrets: dict[str, None] = {}
         self.knows_any = False  # Whether any secret was added. It is read for each finished job.
-        self._longest = 0
+        self._max_length = 0
         # The strings to hide, indexed by prefix and by suffix. A regular expression with hundreds
         # of alternatives would take seconds.
-        self._starts: dict[str, dict[str, None]] = {}
-        self._ends: dict[str, dict[str, None]] = {}
-        # The lengths of the strings in `_starts`, longest first.
-        self._sizes: dict[str, list[int]] = {}
+        self._by_prefix: dict[str, dict[str, None]] = {}
+        self._by_suffix: dict[str, dict[str, None]] = {}
+        # The lengths of the strings in `_by_prefix`, longest first.
+        self._lengths_by_prefix: dict[str, list[int]] = {}
         self.add(secrets)
 
     def add(self, secrets: Iterable[str]) -> None:
@@ -50,7 +50,12 @@ class Mask:
         # Rebuild the index with the newest secrets.
         if len(self._secrets) + len(new) > SECRETS_MAX:
             new = [*self._secrets, *new][-max(len(new), SECRETS_MAX // 2) :]
-            self._secrets, self._starts, self._ends, self._sizes = {}, {}, {}, {}
+            self._secrets, self._by_prefix, self._by_suffix, self._lengths_by_prefix = (
+                {},
+                {},
+                {},
+                {},
+            )
         self.knows_any = self.knows_any or bool(new)
         for each in new:
             self._secrets[each] = None
@@ -58,56 +63,58 @@ class Mask:
                 self._add_pattern(form)
 
     def _add_pattern(self, form: str) -> None:
-        start, end = form[:FRAGMENT_CHARACTERS], form[-FRAGMENT_CHARACTERS:]
-        self._starts.setdefault(start, {})[form] = None
-        self._ends.setdefault(end, {})[form] = None
-        self._longest = max(self._longest, len(form))
-        sizes = self._sizes.setdefault(start, [])
-        if len(form) not in sizes:
-            sizes.append(len(form))
-            sizes.sort(reverse=True)
+        prefix, suffix = form[:FRAGMENT_CHARACTERS], form[-FRAGMENT_CHARACTERS:]
+        self._by_prefix.setdefault(prefix, {})[form] = None
+        self._by_suffix.setdefault(suffix, {})[form] = None
+        self._max_length = max(self._max_length, len(form))
+        lengths = self._lengths_by_prefix.setdefault(prefix, [])
+        if len(form) not in lengths:
+            lengths.append(len(form))
+            lengths.sort(reverse=True)
 
-    def _places(self, text: str) -> list[int]:
+    def _candidate_offsets(self, text: str) -> list[int]:
         """Returns the offsets in `text` at which a secret may start."""
-        starts, size = self._starts, FRAGMENT_CHARACTERS
-        if len(starts) > SEARCHED_PREFIXES_MAX:
-            return [at for at in range(len(text) - size + 1) if text[at : at + size] in starts]
-        places = []
-        for start in tuple(starts):
-            at = text.find(start)
+        by_prefix, size = self._by_prefix, FRAGMENT_CHARACTERS
+        if len(by_prefix) > SEARCHED_PREFIXES_MAX:
+            return [at for at in range(len(text) - size + 1) if text[at : at + size] in by_prefix]
+        offsets = []
+        for prefix in tuple(by_prefix):
+            at = text.find(prefix)
             while at >= 0:
-                places.append(at)
-                at = text.find(start, at + 1)
-        return sorted(places)
+                offsets.append(at)
+                at = text.find(prefix, at + 1)
+        return sorted(offsets)
 
-    def _found(self, text: str) -> Iterator[tuple[int, int]]:
+    def _secret_spans(self, text: str) -> Iterator[tuple[int, int]]:
         """Yields the (start, end) offsets of the secrets in `text`."""
-        starts, done = self._starts, 0
-        for at in self._places(text):
-            if at >= done:
-                start = text[at : at + FRAGMENT_CHARACTERS]
-                ends = (at + length for length in self._sizes.get(start, ()))
-                done = next((end for end in ends if text[at:end] in starts[start]), done)
-                if done > at:
-                    yield at, done
+        by_prefix, matched_until = self._by_prefix, 0
+        for at in self._candidate_offsets(text):
+            if at >= matched_until:
+                prefix = text[at : at + FRAGMENT_CHARACTERS]
+                ends = (at + length for length in self._lengths_by_prefix.get(prefix, ()))
+                matched_until = next(
+                    (end for end in ends if text[at:end] in by_prefix[prefix]), matched_until
+                )
+                if matched_until > at:
+                    yield at, matched_until
 
     def __call__(self, text: str) -> str:
         """Returns `text` with every secret replaced by "(hidden)"."""
         if not self._secrets:
             return text
-        parts, done = list[str](), 0
-        for start, end in self._found(text):
-            parts += text[done:start], HIDDEN
-            done = end
-        return self._without_ends("".join([*parts, text[done:]]))
+        parts, copied_until = list[str](), 0
+        for start, end in self._secret_spans(text):
+            parts += text[copied_until:start], HIDDEN
+            copied_until = end
+        return self._hide_partial_secrets("".join([*parts, text[copied_until:]]))
 
     def json(self, text: bytes) -> bytes:
         """Hides the secrets in JSON text, and keeps the JSON valid."""
         if not self._secrets:
             return text
         value = msgspec.json.decode(text)
-        shown = self._masked_value(value)
-        return text if shown == value else msgspec.json.encode(shown)
+        masked_value = self._masked_value(value)
+        return text if masked_value == value else msgspec.json.encode(masked_value)
 
     def _masked_value(self, value: Any) -> Any:
         if isinstance(value, str):
@@ -116,21 +123,21 @@ class Mask:
             return {self(name): self._masked_value(inner) for name, inner in value.items()}
         if isinstance(value, list):
             return [self._masked_value(inner) for inner in value]
-        if isinstance(value, int | float) and any(self._found(str(value))):
+        if isinstance(value, int | float) and any(self._secret_spans(str(value))):
             return HIDDEN
         return value
 
-    def _without_ends(self, text: str) -> str:
+    def _hide_partial_secrets(self, text: str) -> str:
         """Hides a partial secret at either end of `text`, which may have been truncated."""
         size = FRAGMENT_CHARACTERS
-        for at in range(max(len(text) - self._longest, 0), len(text) - size + 1):
-            known = tuple(self._starts.get(text[at : at + size], ()))
-            if any(form.startswith(text[at:]) for form in known):
+        for at in range(max(len(text) - self._max_length, 0), len(text) - size + 1):
+            forms = tuple(self._by_prefix.get(text[at : at + size], ()))
+            if any(form.startswith(text[at:]) for form in forms):
                 text = text[:at] + HIDDEN
                 break
-        for at in range(min(len(text), self._longest), size - 1, -1):
-            known = tuple(self._ends.get(text[at - size : at], ()))
-            if any(form.endswith(text[:at]) for form in known):
+        for at in range(min(len(text), self._max_length), size - 1, -1):
+            forms = tuple(self._by_suffix.get(text[at - size : at], ()))
+            if any(form.endswith(text[:at]) for form in forms):
                 return HIDDEN + text[at:]
         return text
 
@@ -152,7 +159,7 @@ _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 def forms_of(secret: str) -> Iterator[str]:
     """Yields the strings to mask for a secret, possibly with duplicates. Each has at least
     FRAGMENT_CHARACTERS characters."""
-    for text in (secret, *_texts_in(secret)):
+    for text in (secret, *_json_strings_in(secret)):
         for variant in {
             text,
             text.replace("\\n", "\n"),
@@ -160,48 +167,48 @@ def forms_of(secret: str) -> Iterator[str]:
             lines = variant.splitlines()
             for part in (variant, *lines) if len(lines) > 1 else (variant,):
                 if len(part) >= FRAGMENT_CHARACTERS:
-                    yield from _written(part)
+                    yield from _escaped_forms(part)
             yield from _as_base64(variant)
 
 
-def _texts_in(secret: str) -> Iterator[str]:
+def _json_strings_in(secret: str) -> Iterator[str]:
     """Yields the string values of a JSON secret, except URLs."""
     if not secret.lstrip().startswith(("{", "[")):
         return
     try:
-        left: list[Any] = [msgspec.json.decode(secret)]
+        stack: list[Any] = [msgspec.json.decode(secret)]
     except (msgspec.DecodeError, RecursionError):
         return
-    while left:
-        value = left.pop()
+    while stack:
+        value = stack.pop()
         if isinstance(value, dict):
-            left += (inner for name, inner in value.items() if name not in PLAIN_FIELDS)
+            stack += (inner for name, inner in value.items() if name not in PLAIN_FIELDS)
         elif isinstance(value, list):
-            left += value
+            stack += value
         elif isinstance(value, str) and len(value) >= FRAGMENT_CHARACTERS and "://" not in value:
             yield value
 
 
-def _written(part: str) -> Iterator[str]:
+def _escaped_forms(part: str) -> Iterator[str]:
     import html  # Imported late, because it loads a large table of entities.
 
     yield part
     for text in _as_json(part):
         yield text
-        yield from _in_quotes(text)  # JSON that is nested in a JSON log line.
+        yield from _json_escaped(text)  # JSON that is nested in a JSON log line.
     yield repr(part)[1:-1]
     yield repr(part.encode())[2:-1]
     yield from (quote(part), quote(part, safe=""), quote_plus(part))
     yield from (html.escape(part), html.escape(part, quote=False))
 
 
-def _in_quotes(text: str) -> tuple[str, str]:
+def _json_escaped(text: str) -> tuple[str, str]:
     return msgspec.json.encode(text)[1:-1].decode(), json.dumps(text)[1:-1]
 
 
 def _as_json(part: str) -> set[str]:
     """Returns the ways in which the JSON encoders of common languages escape `part`."""
-    plain, ascii_only = _in_quotes(part)
+    plain, ascii_only = _json_escaped(part)
     upper = _ESCAPE.sub(_with_uppercase_hex, ascii_only)  # Java
     return {
         plain,
@@ -209,8 +216,8 @@ def _as_json(part: str) -> set[str]:
         upper,
         plain.replace("/", "\\/"),
         ascii_only.replace("/", "\\/"),  # PHP
-        _MARKUP.sub(lambda found: f"\\u{ord(found[0]):04x}", plain),  # Go
-        _MARKUP_AND_MORE.sub(lambda found: f"\\u{ord(found[0][-1]):04X}", upper),  # .NET
+        _MARKUP.sub(lambda match: f"\\u{ord(match[0]):04x}", plain),  # Go
+        _MARKUP_AND_MORE.sub(lambda match: f"\\u{ord(match[0][-1]):04X}", upper),  # .NET
     }
 
 
@@ -222,13 +229,17 @@ def _as_base64(text: str) -> Iterator[str]:
     """Yields the base64 forms of `text` at all three alignments, as in `Basic user:password`.
     Characters at the edges are dropped, because they depend on the neighbouring bytes."""
     raw = text.encode()
-    for before in range(3):
-        code = b64encode(b" " * before + raw).decode().rstrip("=")
-        inner = code[(0, 2, 3)[before] : len(code) - bool((before + len(raw)) % 3)]
-        if len(inner) < FRAGMENT_CHARACTERS:
+    for alignment in range(3):
+        encoded = b64encode(b" " * alignment + raw).decode().rstrip("=")
+        stable_part = encoded[
+            (0, 2, 3)[alignment] : len(encoded) - bool((alignment + len(raw)) % 3)
+        ]
+        if len(stable_part) < FRAGMENT_CHARACTERS:
             continue
-        yield inner
-        yield inner.translate({ord("+"): "-", ord("/"): "_"})
-        if not before:
-            wrapped = (inner[at : at + WRAPPED_AT] for at in range(0, len(inner), WRAPPED_AT))
+        yield stable_part
+        yield stable_part.translate({ord("+"): "-", ord("/"): "_"})
+        if not alignment:
+            wrapped = (
+                stable_part[at : at + WRAPPED_AT] for at in range(0, len(stable_part), WRAPPED_AT)
+            )
             yield from (line for line in wrapped if len(line) >= FRAGMENT_CHARACTERS)

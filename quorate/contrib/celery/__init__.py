@@ -59,8 +59,8 @@ class _Proxy:
 
 
 def _current_task() -> Task | None:
-    found = current()
-    return found[0] if found else None
+    task_and_request = current()
+    return task_and_request[0] if task_and_request else None
 
 
 current_app = _Proxy(current_application)

@@ -10,8 +10,8 @@ from .request import current
 
 def get_current_task() -> Task | None:
     """Returns the task that runs in this thread."""
-    found = current()
-    return found[0] if found else None
+    task_and_request = current()
+    return task_and_request[0] if task_and_request else None
 
 
 __all__ = ["get_current_app", "get_current_task"]

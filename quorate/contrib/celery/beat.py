@@ -46,18 +46,18 @@ ERROR_PAUSE_SECONDS = 10.0
 
 def specs_of(app: Celery) -> list[ScheduleSpec]:
     """Returns the cluster schedules. Raises ImproperlyConfigured for an invalid entry."""
-    found: dict[str, ScheduleSpec] = {}
+    specs: dict[str, ScheduleSpec] = {}
     for name, entry in (app.conf.beat_schedule or {}).items():
         if is_custom(entry.get("schedule")):
             continue
         spec = _spec(app, str(name), entry)
-        if spec.id in found:
+        if spec.id in specs:
             raise ImproperlyConfigured(
                 f"beat_schedule: {name!r} and another entry both get the schedule id "
                 f"{spec.id}. Rename one of them"
             )
-        found[spec.id] = spec
-    return [*found.values()]
+        specs[spec.id] = spec
+    return [*specs.values()]
 
 
 def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
@@ -67,23 +67,23 @@ def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
                 f"unknown field {', '.join(map(str, sorted(unknown)))}. An entry of beat_schedule "
                 f"can have {', '.join(sorted(FIELDS))}"
             )
-        if refused := UNSUPPORTED & {*(entry.get("options") or ())}:
+        if unsupported := UNSUPPORTED & {*(entry.get("options") or ())}:
             raise ImproperlyConfigured(
-                f"the option {', '.join(sorted(refused))} is not supported in a schedule. Schedule "
-                "a task that calls apply_async with this option instead"
+                f"the option {', '.join(sorted(unsupported))} is not supported in a schedule. "
+                "Schedule a task that calls apply_async with this option instead"
             )
         message = Message(is_periodic=True)
         sig = Signature(entry["task"], entry.get("args"), entry.get("kwargs"), entry.get("options"))
-        when = timing_of(entry["schedule"], app.zone_name, relative=entry.get("relative", False))
+        timing = timing_of(entry["schedule"], app.zone_name, relative=entry.get("relative", False))
         options = job_options(app, sig, message, is_scheduled=True)
         message.nonce = ids.nonce(sig.task, _id(app.main, name))  # each run adds its job id
-        if "schedule" in when and (late := app.conf.beat_cron_starting_deadline):
-            options["catchup_window"] = late
+        if "schedule" in timing and (starting_deadline := app.conf.beat_cron_starting_deadline):
+            options["catchup_window"] = starting_deadline
         spec = ScheduleSpec(
             id=_id(app.main, name),
             name=sig.task,
             payload=msgspec.to_builtins(message),
-            options={**options, **when, "overlap": "allow_all"},
+            options={**options, **timing, "overlap": "allow_all"},
         )
         _check(spec)
     except KeyError as error:
@@ -159,14 +159,14 @@ class Beat:
         """Checks the custom schedules and sends their due tasks, until `stop` is called."""
         signals.beat_init.send(self)
         entries = _custom_entries(self._app)
-        longest = self._app.conf.beat_max_loop_interval or PAUSE_MAX_SECONDS
+        max_interval = self._app.conf.beat_max_loop_interval or PAUSE_MAX_SECONDS
         check_at = dict.fromkeys(entries, 0.0)
         while check_at:
             name = min(check_at, key=check_at.__getitem__)
             if self._stopped.wait(max(check_at[name] - time.monotonic(), 0)):
                 return
             try:
-                pause = self._check(name, entries[name])
+                pause = self._send_if_due(name, entries[name])
             except Exception:
                 logger.exception(
                     "beat could not check or send the beat_schedule entry %r, and will try again",
@@ -175,7 +175,7 @@ class Beat:
                 pause = ERROR_PAUSE_SECONDS
             if extend.is_django_in_use():
                 extend.refresh_django_connections()
-            check_at[name] = time.monotonic() + max(min(pause, longest), PAUSE_MIN_SECONDS)
+            check_at[name] = time.monotonic() + max(min(pause, max_interval), PAUSE_MIN_SECONDS)
         self._stopped.wait()
 
     @property
@@ -183,7 +183,7 @@ class Beat:
         """The Celery application, which receivers of `beat_init` read as `sender.app`."""
         return self._app
 
-    def _check(self, name: str, entry: Mapping[str, Any]) -> float:
+    def _send_if_due(self, name: str, entry: Mapping[str, Any]) -> float:
         """Sends the entry's task if it is due, and returns the seconds until the next check."""
         app, tag = self._app, f"beat:{_id(self._app.main, name)}"[:128]
         if name not in self._last_runs:  # after a restart, the cluster knows the last run

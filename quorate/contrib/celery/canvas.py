@@ -76,8 +76,8 @@ class Signature(dict[str, Any]):
     @property
     def type(self) -> Task:
         """The task object. Raises NotRegistered if this process does not have the task."""
-        found: Task = self.app.tasks[self.task]
-        return found
+        task: Task = self.app.tasks[self.task]
+        return task
 
     @property
     def name(self) -> str:
@@ -103,8 +103,8 @@ class Signature(dict[str, Any]):
     def replace(self, args: Any = None, kwargs: Any = None, options: Any = None) -> Self:
         """Returns a copy with other arguments or options."""
         copy = self.clone()
-        given = {"args": args, "kwargs": kwargs, "options": options}
-        copy.update({name: value for name, value in given.items() if value is not None})
+        overrides = {"args": args, "kwargs": kwargs, "options": options}
+        copy.update({name: value for name, value in overrides.items() if value is not None})
         return copy
 
     @classmethod
@@ -134,16 +134,16 @@ class Signature(dict[str, Any]):
 
     def link(self, callback: Any) -> Any:
         """Adds a callback, which is called with the result of this task."""
-        return self._linked("link", callback)
+        return self._add_link("link", callback)
 
     def link_error(self, errback: Any) -> Any:
         """Adds an errback, which is called if this task fails."""
-        return self._linked("link_error", errback)
+        return self._add_link("link_error", errback)
 
-    def _linked(self, name: str, callback: Any) -> Any:
-        known = self.options[name] = listed(self.options.get(name))
-        if callback not in known:
-            known.append(callback)
+    def _add_link(self, name: str, callback: Any) -> Any:
+        links = self.options[name] = listed(self.options.get(name))
+        if callback not in links:
+            links.append(callback)
         return callback
 
     def on_error(self, errback: Any) -> Self:
@@ -159,7 +159,7 @@ class Signature(dict[str, Any]):
     def __or__(self, other: Any) -> Any:
         if not isinstance(other, Signature):
             return NotImplemented
-        before, after = [*_links(self)], [*_links(other)]
+        before, after = [*_chain_steps(self)], [*_chain_steps(other)]
         # As in Celery, the steps of an existing chain are copied, and other operands are shared.
         if isinstance(self, chain) or (isinstance(self, chord) and other.kind in (None, "chord")):
             before = [*map(_copy_step, before)]
@@ -194,13 +194,13 @@ class Signature(dict[str, Any]):
         """Sends the signature. These options override its own."""
         from .canvas_submission import send
 
-        given = {name: value for name, value in options.items() if value is not None}
+        set_options = {name: value for name, value in options.items() if value is not None}
         if self.kind is None and self.task in self.app.tasks:  # The task may override apply_async.
-            call = self.clone(args, kwargs, **given)
+            call = self.clone(args, kwargs, **set_options)
             return call.type.apply_async(call.args, call.kwargs, **call.options)
         if self.app.conf.task_always_eager:
-            return self.apply(args, kwargs, **given)
-        return send(self.clone(args, kwargs, **given))
+            return self.apply(args, kwargs, **set_options)
+        return send(self.clone(args, kwargs, **set_options))
 
     def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         """Runs the signature eagerly in this process."""
@@ -219,8 +219,8 @@ class Signature(dict[str, Any]):
         self._assign_ids(_id)
         return result_of(plan_of(self), self.app)
 
-    def _assign_ids(self, wanted: str | None) -> None:
-        self.options["task_id"] = self.id or wanted or uuid()
+    def _assign_ids(self, preferred_id: str | None) -> None:
+        self.options["task_id"] = self.id or preferred_id or uuid()
 
     def __deepcopy__(self, memo: Any) -> Self:
         return self.clone()
@@ -229,15 +229,15 @@ class Signature(dict[str, Any]):
         return signature, (dict(self),)
 
     def __repr__(self) -> str:
-        shown = [*map(repr, self.args), *(f"{name}={v!r}" for name, v in self.kwargs.items())]
-        return f"{self.task}({', '.join(shown)})"
+        arguments = [*map(repr, self.args), *(f"{name}={v!r}" for name, v in self.kwargs.items())]
+        return f"{self.task}({', '.join(arguments)})"
 
 
-def _short(node: Any) -> str:
+def _short_repr(node: Any) -> str:
     return repr(node).replace(node.task, node.task.rpartition(".")[2], 1)
 
 
-def _links(node: Signature) -> tuple[Any, ...]:
+def _chain_steps(node: Signature) -> tuple[Any, ...]:
     """Returns the steps that `node` adds to a chain. A chain with options stays one step."""
     return tuple(node.tasks) if isinstance(node, chain) and not node.options else (node,)
 
@@ -288,11 +288,11 @@ def _members(tasks: tuple[Any, ...], app: Celery | None) -> list[Signature]:
     """Returns the arguments as a list of signatures, for `group(a, b)` and `group([a, b])`
     alike.
     """
-    several = tasks[0] if len(tasks) == 1 and not isinstance(tasks[0], Mapping) else tasks
-    return [signature(each, app=app) for each in several]
+    items = tasks[0] if len(tasks) == 1 and not isinstance(tasks[0], Mapping) else tasks
+    return [signature(each, app=app) for each in items]
 
 
-class _Several(Signature):
+class _CompositeSignature(Signature):
     """A signature that is made of other signatures."""
 
     @classmethod
@@ -327,20 +327,20 @@ class _Several(Signature):
     def tasks(self, tasks: Iterable[Any]) -> None:
         self.kwargs["tasks"] = _members((tasks,), self._app)
 
-    def _assign_member_ids(self, wanted_last: str | None = None) -> None:
+    def _assign_member_ids(self, preferred_last_id: str | None = None) -> None:
         """Assigns task ids to the members.
 
         As in Celery, a chain writes the ids into its own signatures, and a group into copies. A
         chain that contains the same signature several times uses copies too, so that the ids
         differ.
         """
-        parts = [*map(id, _frozen_in_place(self))]
-        if not isinstance(self, chain) or len({*parts}) < len(parts):
+        object_ids = [*map(id, _frozen_in_place(self))]
+        if not isinstance(self, chain) or len({*object_ids}) < len(object_ids):
             self.tasks = [each.clone() for each in self.tasks]
         for each in reversed(self.tasks):
-            each._assign_ids(wanted_last)
+            each._assign_ids(preferred_last_id)
             if not is_empty(each):
-                wanted_last = None
+                preferred_last_id = None
 
     @property
     def given(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -370,7 +370,7 @@ def is_empty(node: Signature) -> bool:
     return isinstance(node, (chain, group)) and all(map(is_empty, node.tasks))
 
 
-class chain(_Several):
+class chain(_CompositeSignature):
     """Runs tasks one after the other. Each task gets the result of the previous one."""
 
     kind = "chain"
@@ -387,25 +387,25 @@ class chain(_Several):
     @classmethod
     def from_steps(cls, steps: Iterable[Signature], app: Celery | None = None) -> Self:
         """Builds a chain without copying any step."""
-        made = cls(app=app)
-        made.tasks = steps
-        return made
+        new_chain = cls(app=app)
+        new_chain.tasks = steps
+        return new_chain
 
-    def _assign_ids(self, wanted: str | None) -> None:
+    def _assign_ids(self, preferred_id: str | None) -> None:
         """Assigns task ids. A chain has the id of its last task."""
-        self._assign_member_ids(self.id or wanted)
+        self._assign_member_ids(self.id or preferred_id)
         ids = [each.id for each in self.tasks if not is_empty(each)]
-        super()._assign_ids(ids[-1] if ids else wanted)
+        super()._assign_ids(ids[-1] if ids else preferred_id)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.apply_async(args, kwargs)
 
     def __repr__(self) -> str:
         first, *rest = self.tasks or [signature("nothing")]
-        return " | ".join([repr(first), *map(_short, rest)])
+        return " | ".join([repr(first), *map(_short_repr, rest)])
 
 
-class group(_Several):
+class group(_CompositeSignature):
     """Runs tasks in parallel. A task after the group gets the list of their results."""
 
     kind = "group"
@@ -424,9 +424,9 @@ class group(_Several):
             return NotImplemented
         return self if is_empty(other) else chord(self, other, app=self._app)
 
-    def _assign_ids(self, wanted: str | None) -> None:
+    def _assign_ids(self, preferred_id: str | None) -> None:
         self._assign_member_ids()
-        super()._assign_ids(wanted)
+        super()._assign_ids(preferred_id)
 
     def set_immutable(self, immutable: bool) -> None:
         for each in self.tasks:
@@ -453,11 +453,11 @@ class group(_Several):
         return self
 
     def __repr__(self) -> str:
-        first, *rest = [*map(repr, self.tasks[:1]), *map(_short, self.tasks[1:])] or [""]
+        first, *rest = [*map(repr, self.tasks[:1]), *map(_short_repr, self.tasks[1:])] or [""]
         return f"group(({', '.join([first, *rest])}))" if rest else f"group([{first}])"
 
 
-class chord(_Several):
+class chord(_CompositeSignature):
     """A group, and a task that gets the list of its results: `chord(header)(body)`."""
 
     kind = "chord"
@@ -484,12 +484,12 @@ class chord(_Several):
     def body(self, body: Any) -> None:
         self.kwargs["body"] = maybe_signature(body, self._app)
 
-    def _assign_ids(self, wanted: str | None) -> None:
+    def _assign_ids(self, preferred_id: str | None) -> None:
         """Assigns task ids. A chord has the id of its body."""
         self._assign_member_ids()
         self.options.setdefault("header_id", uuid())
         if self.body is not None:
-            self.body._assign_ids(self.id or wanted)
+            self.body._assign_ids(self.id or preferred_id)
             self.options["task_id"] = self.body.id
 
     def set_immutable(self, immutable: bool) -> None:
@@ -562,8 +562,8 @@ class chunks(group):
     ) -> None:
         items = iter(it)
         parts = iter(lambda: list(islice(items, n)), [])
-        several = [xstarmap(task, part, app=app) for part in parts]
-        super().__init__(several, app=app, **options)
+        members = [xstarmap(task, part, app=app) for part in parts]
+        super().__init__(members, app=app, **options)
         self[FIXED] = True
 
     def group(self) -> Any:
@@ -592,8 +592,8 @@ def maybe_signature(value: Any, app: Celery | None = None, clone: bool = False) 
     """Converts a value to a signature, but returns None for None."""
     if value is None:
         return None
-    made = signature(value, app=app)
-    return made.clone() if clone else made
+    sig = signature(value, app=app)
+    return sig.clone() if clone else sig
 
 
 subtask = signature

@@ -84,12 +84,12 @@ def _check(app: Celery, plan: Plan, *, is_part: bool = False) -> None:
     """Validates the options of every task in the plan before anything is sent, including later
     steps and callbacks.
     """
-    is_plain = _is_plain(plan) and not is_part
+    is_single_step = _is_single_step(plan) and not is_part
     for task in plans.tasks_in(plan):
         options = options_of(app, task)
         links = [each for name in LINKS for each in listed(options.get(name))]
         for name in ("outbox", "key"):
-            if options.get(name) is not None and (links or not is_plain):
+            if options.get(name) is not None and (links or not is_single_step):
                 raise TypeError(
                     f"task {task.task}: {name}= is not supported in a chain or chord or with "
                     "callbacks. Pass the option to a single task, and let that task send the "
@@ -99,7 +99,7 @@ def _check(app: Celery, plan: Plan, *, is_part: bool = False) -> None:
             _check(app, plans.plan_of(signature(each)))
 
 
-def _is_plain(plan: Plan) -> bool:
+def _is_single_step(plan: Plan) -> bool:
     """Returns whether the plan is one task or a group of single tasks, which is submitted at
     once."""
     if len(plan) != 1:
@@ -130,15 +130,15 @@ class Sender:
         receives the plan's result.
         """
         start = len(self._sent)
-        is_plain = _is_plain(plan) and member is None
-        if is_plain and isinstance(plan[0], group) and plan[0].id is None:
+        is_single_step = _is_single_step(plan) and member is None
+        if is_single_step and isinstance(plan[0], group) and plan[0].id is None:
             plan[0].set(task_id=uuid())
-        elif not is_plain:
+        elif not is_single_step:
             self._assign_ids(plan)
         self._add(plan, lineage, member)
         self._flush()
         results = [result for result, _ in self._sent[start:]]
-        if not is_plain:
+        if not is_single_step:
             return plans.result_of(plan, self.app, {result.id: result for result in results})
         if isinstance(plan[0], group):
             return GroupResult(plan[0].id, results, app=self.app)
@@ -157,32 +157,32 @@ class Sender:
             self._add_chord(step, rest, lineage, member)
         else:
             for index, each in enumerate(step.tasks):
-                place = {"group_id": step.id, "group_index": index}
-                self._add(plans.steps_of(each), lineage | place, None)
+                group_position = {"group_id": step.id, "group_index": index}
+                self._add(plans.steps_of(each), lineage | group_position, None)
 
     def _add_task(
         self, task: Signature, rest: Plan, lineage: dict[str, Any], member: Member | None
     ) -> None:
         if rest and "group_id" in lineage:  # The last task of a chain stands for it in a group.
             lineage = dict(lineage)
-            place = {name: lineage.pop(name) for name in ("group_id", "group_index")}
+            group_position = {name: lineage.pop(name) for name in ("group_id", "group_index")}
             if not isinstance(rest[-1], group):
-                rest[-1].set(**place)
+                rest[-1].set(**group_position)
         task = task.clone(**{**lineage, **task.options})
-        message = self._message()
+        message = self._new_message()
         if rest or member is not None:
             message.before = Canvas([*map(plans.stored, rest)], member=member)
         if task.id is not None and task.id not in self._new_ids:
             message.may_be_revoked = True
-            self._claim(task.task, str(task.id))
+            self._claim_task_id(task.task, str(task.id))
         if task.options.get("outbox") is not None and self.store.client.has_outbox:
             self._outbox = task.options["outbox"]
         self._batch.append((request_of(self.app, task, message, self.tenant_prefix), message))
 
-    def _message(self) -> Message:
+    def _new_message(self) -> Message:
         return Message()
 
-    def _claim(self, name: str, task_id: str) -> None:
+    def _claim_task_id(self, name: str, task_id: str) -> None:
         """Validates and claims a task id that the caller chose.
 
         If the task id contains the id of an earlier job, a state record is stored, so that lookups
@@ -200,16 +200,16 @@ class Sender:
     def _add_chord(
         self, header: group, body: Plan, lineage: dict[str, Any], member: Member | None
     ) -> None:
-        token, start, flushed_at = self._token(), len(self._sent), time.monotonic()
-        is_lazy, size, queue, last = plans.is_lazy(header), 0, None, None
+        token, start, flushed_at = self._chord_token(), len(self._sent), time.monotonic()
+        is_lazy, size, queue, last_task_id = plans.is_lazy(header), 0, None, None
         for size, each in enumerate(header.tasks, 1):
             steps = plans.steps_of(each)
             if is_lazy:
                 _check(self.app, steps, is_part=True)
                 self._assign_ids(steps)
-            place = {"group_id": header.id, "group_index": size - 1}
-            self._add(steps, lineage | place, Member(token, size - 1))
-            queue, last = queue or self._queue_of(steps), steps[-1].id
+            group_position = {"group_id": header.id, "group_index": size - 1}
+            self._add(steps, lineage | group_position, Member(token, size - 1))
+            queue, last_task_id = queue or self._queue_of(steps), steps[-1].id
             if is_lazy and time.monotonic() - flushed_at > SLOW_SECONDS:
                 self._flush()
                 flushed_at = time.monotonic()
@@ -222,8 +222,8 @@ class Sender:
         if size == 0:
             self._add(plans.called(body, ([],), {}, {}), lineage, member)
             return
-        message = self._message()
-        message.protocol, message.queue, message.parent_id = PROTOCOL, queue, last
+        message = self._new_message()
+        message.protocol, message.queue, message.parent_id = PROTOCOL, queue, last_task_id
         message.root_id = lineage.get("root_id") or next(plans.tasks_in([header, *body])).id
         message.before = Canvas(
             [*map(plans.stored, body)], member=member, joins=Member(token, size)
@@ -256,7 +256,7 @@ class Sender:
         first = next(plans.tasks_in(plan), Signature(ACCUMULATE))
         return str(options_of(self.app, first)["queue"])
 
-    def _token(self) -> str:
+    def _chord_token(self) -> str:
         return uuid()
 
     def _flush(self) -> None:
@@ -266,11 +266,13 @@ class Sender:
             if request.name == CHORD_UNLOCK:
                 continue
             job_id = None if self._outbox is not None else handle.id
-            sent = message
+            stored_message = message
             if job_id is not None and not handle.is_new:  # Another job has the unique key.
                 store = self.store
-                sent = store.run(store.message_in(store.run(store.client.jobs.get(job_id))))
-            task_id = ids.task_id_of(sent, job_id or "")
+                stored_message = store.run(
+                    store.message_in(store.run(store.client.jobs.get(job_id)))
+                )
+            task_id = ids.task_id_of(stored_message, job_id or "")
             ignored = self.app.ignores(request.name, message) and not message.canvas.member
             result = AsyncResult(task_id, app=self.app, job_id=job_id, ignored=ignored)
             self._sent.append((result, job_id))
@@ -300,16 +302,16 @@ class WorkerSender(Sender):
     def __init__(self, app: Celery, context: Context, message: Message) -> None:
         super().__init__(app)
         self.context = context
-        self._numbers = count()
+        self._key_counter = count()
         self._series: tuple[str, defaultdict[str, Iterator[int]]] | None = None
-        self._waits = True
+        self._retries_submission = True
         self._retry_error: dict[str, Any] | None = None
         self.continue_from(message)
 
     def begin_run(self, retries: int) -> None:
         """Starts the numbering of unique keys for this retry. Each retry may add to a chord, so it
         needs new unique keys. A redelivery reuses them."""
-        self._numbers = count(retries * SENDS_MAX)
+        self._key_counter = count(retries * SENDS_MAX)
 
     @contextmanager
     def _once_per_job(self, series: str) -> Iterator[None]:
@@ -322,7 +324,7 @@ class WorkerSender(Sender):
 
     def _next_number(self, task_name: str) -> str:
         if self._series is None:
-            return str(next(self._numbers))
+            return str(next(self._key_counter))
         series, counters = self._series
         return f"{series}-{next(counters[task_name])}"
 
@@ -342,7 +344,7 @@ class WorkerSender(Sender):
         """Sends the callbacks and the next step. The task may have changed both in its request.
         Without `waits`, a temporary error is raised at once, and the caller has to call again."""
         lineage = {"parent_id": request.id, "root_id": request.root_id}
-        self._waits = waits
+        self._retries_submission = waits
         try:
             for index, callback in enumerate(listed(request.callbacks)):
                 with self._once_per_job(f"link{index}"):
@@ -352,21 +354,21 @@ class WorkerSender(Sender):
                 with self._once_per_job("next"):
                     self.call(plan, value, lineage, self.message.canvas.member)
         finally:
-            self._waits = True
+            self._retries_submission = True
 
     def _was_sent(self, series: str, plan: Plan, member: Member | None = None) -> bool:
         """Returns whether `send_successors` has submitted this plan in an earlier attempt of the
         job."""
-        if self.context.attempt == 1 or (first := next(plans.tasks_in(plan), None)) is None:
+        if self.context.attempt == 1 or (first_task := next(plans.tasks_in(plan), None)) is None:
             return False
         is_chord = isinstance(plan[0], group) and len(plan[0]) and (plan[1:] or member)
         store = self.store
-        found = store.client.jobs.list(
-            name=CHORD_UNLOCK if is_chord else first.task,  # A chord's last job completes it.
+        list_call = store.client.jobs.list(
+            name=CHORD_UNLOCK if is_chord else first_task.task,  # A chord's last job completes it.
             queue=self.tenant_prefix + self._queue_of(plan),
             key=f"after-{self.context.job_id}-{series}-0",
         )
-        return bool(store.run(found).items)
+        return bool(store.run(list_call).items)
 
     def call(
         self, plan: Plan, value: Any, lineage: dict[str, Any], member: Member | None = None
@@ -389,7 +391,7 @@ class WorkerSender(Sender):
         values.
         """
         message = self.message
-        kept = {
+        inherited_options = {
             "queue": message.queue or self.context.queue,
             "headers": request.headers,
             **{name: getattr(message, name) for name in _KEPT_IN_RETRY},
@@ -397,7 +399,9 @@ class WorkerSender(Sender):
             **decode(message.job_options),
         }
         self._retry_error = error
-        self._hand_over(request, [sig.clone(**{**kept, **sig.options})], request.parent_id)
+        self._hand_over(
+            request, [sig.clone(**{**inherited_options, **sig.options})], request.parent_id
+        )
 
     def _hand_over(self, request: Request, plan: Plan, parent_id: str | None) -> None:
         """Passes this task's id, callbacks and position on to the last task of the plan."""
@@ -423,28 +427,30 @@ class WorkerSender(Sender):
         plan = plans.plan_of(sig)
         _check(self.app, plan, is_part=True)
         # Each added member needs an index of its own, which this job's id and a counter provide.
-        index = ADDED - self.context.job_number * SENDS_MAX**2 - next(self._numbers)
+        index = ADDED - self.context.job_number * SENDS_MAX**2 - next(self._key_counter)
         lineage = {"parent_id": request.id, "root_id": request.root_id}
         return self.send(plan, lineage, Member(member.chord, index))
 
-    def _message(self) -> Message:
+    def _new_message(self) -> Message:
         return Message(is_continuation=True, retry_error=self._retry_error)
 
-    def _claim(self, name: str, task_id: str) -> None:
+    def _claim_task_id(self, name: str, task_id: str) -> None:
         """Skips the check of a task id. Either the first sender has already checked the id, or the
         id belongs to a task that was replaced.
         """
 
-    def _token(self) -> str:
+    def _chord_token(self) -> str:
         """Returns a chord token that is the same in every attempt of the job, so that a later
         attempt refers to the same chord.
         """
-        secret = self.message.id or self.message.nonce or self.message.root_id
-        text = f"{secret} {self.context.job_id} {self._next_number('')}"
+        seed = self.message.id or self.message.nonce or self.message.root_id
+        text = f"{seed} {self.context.job_id} {self._next_number('')}"
         return str(uuids.uuid5(uuids.NAMESPACE_OID, text))
 
     def _will_resend(self, error: Exception) -> bool:
-        return is_temporary(error) and (not self._waits or self.context.name in _INTERNAL_SENDERS)
+        return is_temporary(error) and (
+            not self._retries_submission or self.context.name in _INTERNAL_SENDERS
+        )
 
     def _submit(self, requests: list[JobRequest]) -> list[Any]:
         """Submits jobs that depend on the current job.
@@ -458,14 +464,17 @@ class WorkerSender(Sender):
             if request.unique_key is None:
                 request.unique_key = f"after-{job_id}-{self._next_number(request.name)}"
                 request.unique_ttl_seconds = 1
-        give_up_at = time.monotonic() + RESEND_SECONDS
+        deadline = time.monotonic() + RESEND_SECONDS
         if self.context.stop_at:
-            give_up_at = min(give_up_at, self.context.stop_at - MARGIN_SECONDS)
+            deadline = min(deadline, self.context.stop_at - MARGIN_SECONDS)
         while True:
             try:
                 return super()._submit(requests)
             except (QuorateError, OperationalError) as error:
-                if not (self._waits and is_temporary(error)) or time.monotonic() > give_up_at:
+                if (
+                    not (self._retries_submission and is_temporary(error))
+                    or time.monotonic() > deadline
+                ):
                     raise
             time.sleep(1)
 

@@ -171,14 +171,14 @@ def bodies_in(plan: Plan) -> Iterator[Signature]:
 
 def assign_ids(plan: Plan) -> list[str]:
     """Gives every step an id, and returns the ids that are new."""
-    new = []
+    new_ids = []
     for step in plan:
         if step.id is None:
-            new.append(step.set(task_id=uuid()).id)
+            new_ids.append(step.set(task_id=uuid()).id)
         if isinstance(step, group) and not is_lazy(step):
             for member in step.tasks:
-                new += assign_ids(steps_of(member))
-    return new
+                new_ids += assign_ids(steps_of(member))
+    return new_ids
 
 
 def result_of(plan: Plan, app: Celery, sent: dict[str, AsyncResult] | None = None) -> Any:

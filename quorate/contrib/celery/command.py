@@ -67,19 +67,21 @@ def _parser() -> argparse.ArgumentParser:
             "others"
         ),
     )
-    for each in (worker, beat):
-        each.add_argument("-A", "--app", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
-        each.add_argument("-l", "--loglevel", default="info")
-        each.add_argument("-f", "--logfile", help="write the log to this file instead of stderr")
-        each.add_argument("-s", "--schedule", "--schedule-filename", help="ignored")
-        each.add_argument(
+    for subparser in (worker, beat):
+        subparser.add_argument("-A", "--app", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+        subparser.add_argument("-l", "--loglevel", default="info")
+        subparser.add_argument(
+            "-f", "--logfile", help="write the log to this file instead of stderr"
+        )
+        subparser.add_argument("-s", "--schedule", "--schedule-filename", help="ignored")
+        subparser.add_argument(
             "-S",
             "--scheduler",
             help=(
                 "Celery's beat scheduler class (beat_scheduler); only the default class is accepted"
             ),
         )
-        each.add_argument("--pidfile", help="ignored")
+        subparser.add_argument("--pidfile", help="ignored")
     add = worker.add_argument
     add("-Q", "--queues", help="queues to serve, separated by commas")
     add(
@@ -111,33 +113,37 @@ def _parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None, app: Celery | None = None) -> int:
     """Runs the command and returns its exit code."""
-    given = list(sys.argv[1:] if argv is None else argv)
+    arguments = list(sys.argv[1:] if argv is None else argv)
     commands = (
         word
-        for before, word in zip(["", *given], given, strict=False)
-        if word in (*INSTEAD, "worker", "beat") and before not in ("-A", "--app", "--workdir")
+        for previous, word in zip(["", *arguments], arguments, strict=False)
+        if word in (*INSTEAD, "worker", "beat") and previous not in ("-A", "--app", "--workdir")
     )
-    if (wanted := next(commands, "")) in INSTEAD:
-        print(f"the command `{wanted}` is not supported: use {INSTEAD[wanted]}", file=sys.stderr)
+    if (command := next(commands, "")) in INSTEAD:
+        print(f"the command `{command}` is not supported: use {INSTEAD[command]}", file=sys.stderr)
         return 2
-    args = _parser().parse_args(given)
+    args = _parser().parse_args(arguments)
     if args.workdir:
         os.chdir(args.workdir)
     sys.path.insert(0, str(Path.cwd()))
     level = args.loglevel.upper()
     args.loglevel = LEVELS.get(level, level.lower())
     try:
-        spec, found = (find(args.app)) if app is None else _place_of(app)
+        spec, celery_app = (find(args.app)) if app is None else _locate_app(app)
         if args.broker:
-            found.conf.broker_url = args.broker
+            celery_app.conf.broker_url = args.broker
         if args.scheduler:
-            found.conf.beat_scheduler = args.scheduler
+            celery_app.conf.beat_scheduler = args.scheduler
         if args.logfile:
             log = os.open(
                 expand_node_name(args.logfile), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644
             )
             os.dup2(log, sys.stderr.fileno())
-        return _beat(args, spec, found) if args.command == "beat" else _worker(args, spec, found)
+        return (
+            _beat(args, spec, celery_app)
+            if args.command == "beat"
+            else _worker(args, spec, celery_app)
+        )
     except ImproperlyConfigured as error:
         print(f"quorate: {error}", file=sys.stderr)
         return 2
@@ -153,21 +159,23 @@ def find(name: str | None) -> tuple[str, Celery]:
             "no application was given. Name its module with -A, as in -A proj"
         )
     module_name, _, attribute = name.partition(":")
-    for place in (module_name, f"{module_name}.celery"):
+    for module_path in (module_name, f"{module_name}.celery"):
         try:
-            module = importlib.import_module(place)
+            module = importlib.import_module(module_path)
         except ModuleNotFoundError as error:
-            if error.name not in (place, module_name):
+            if error.name not in (module_path, module_name):
                 raise
             continue
-        wanted = [attribute] if attribute else ["app", "celery", "celery_app", *vars(module)]
-        for each in wanted:
-            if isinstance(found := getattr(module, each, None), Celery):
-                return f"{place}:{each}", found
+        attribute_names = (
+            [attribute] if attribute else ["app", "celery", "celery_app", *vars(module)]
+        )
+        for attribute_name in attribute_names:
+            if isinstance(found := getattr(module, attribute_name, None), Celery):
+                return f"{module_path}:{attribute_name}", found
     raise ImproperlyConfigured(f"{name!r} has no Celery application: write -A module:name")
 
 
-def _place_of(app: Celery) -> tuple[str, Celery]:
+def _locate_app(app: Celery) -> tuple[str, Celery]:
     """Returns `module:name` and the application, for an application that starts its own worker. The
     worker needs that path to import the application.
     """
@@ -179,8 +187,8 @@ def _place_of(app: Celery) -> tuple[str, Celery]:
             "the worker cannot import this application. Assign it to a variable of a module, "
             "and pass -A module:name"
         )
-    own = Path(str(sys.modules[name].__file__)).stem if name == "__main__" else name
-    return find(f"{own}:{attribute}")
+    module_name = Path(str(sys.modules[name].__file__)).stem if name == "__main__" else name
+    return find(f"{module_name}:{attribute}")
 
 
 def _worker(args: Any, spec: str, app: Celery) -> int:
@@ -207,8 +215,10 @@ def _worker(args: Any, spec: str, app: Celery) -> int:
     command = ["worker", spec, "--log-level", args.loglevel]
     if not args.queues:
         app.finalize()  # Import the modules that may declare native tasks.
-        native = {task.options.get("queue", "default") for task in app.scheduler.tasks.values()}
-        args.queues = ",".join([*queues_of(app), *sorted(native - {*queues_of(app)})])
+        native_queues = {
+            task.options.get("queue", "default") for task in app.scheduler.tasks.values()
+        }
+        args.queues = ",".join([*queues_of(app), *sorted(native_queues - {*queues_of(app)})])
     command += ["--queues", args.queues]
     if args.hostname:
         command += ["--name", expand_node_name(args.hostname)]
@@ -219,8 +229,8 @@ def expand_node_name(pattern: str) -> str:
     """Expands Celery's placeholders: `%h` is the host name, `%n` and `%d` are its parts."""
     host = os.uname().nodename
     name, _, domain = host.partition(".")
-    for sign, value in {"%h": host, "%n": name, "%d": domain, "%i": "", "%I": ""}.items():
-        pattern = pattern.replace(sign, value)
+    for placeholder, value in {"%h": host, "%n": name, "%d": domain, "%i": "", "%I": ""}.items():
+        pattern = pattern.replace(placeholder, value)
     return pattern
 
 
@@ -242,7 +252,7 @@ def _beat(args: Any, spec: str, app: Celery) -> int:
     text = "%d schedules are stored. No process is needed for them: %s"
     logging.getLogger("quorate.celery").info(text, len(stored), AT_ONCE)
     beat = Beat(app)
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, lambda number, frame: beat.stop())
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(signum, lambda signum, frame: beat.stop())
     beat.run()
     return 0

@@ -115,7 +115,7 @@ def _keys_of(name: str, namespace: str) -> tuple[str, ...]:
     return name, f"CELERY_{name.upper()}", *old, *([name.upper()] * name.startswith("broker_"))
 
 
-def _loaded(source: Any) -> Any:
+def _import_source(source: Any) -> Any:
     """Imports a source that is given as `module:name` or `module.name`."""
     if not isinstance(source, str):
         return source
@@ -123,10 +123,10 @@ def _loaded(source: Any) -> Any:
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
-        parent, _, last = module_name.rpartition(".")
+        parent, _, attribute = module_name.rpartition(".")
         if colon or not parent or error.name != module_name:
             raise
-        module, name = importlib.import_module(parent), last
+        module, name = importlib.import_module(parent), attribute
     return getattr(module, name) if name else module
 
 
@@ -148,12 +148,12 @@ class Source(NamedTuple):
 
     def find(self, name: str) -> Any:
         """Returns the value of a setting, or NOTHING."""
-        held = self.held
-        if type(held) is dict and not held:  # Every `delay` reads a dozen settings.
+        container = self.held
+        if type(container) is dict and not container:  # Every `delay` reads a dozen settings.
             return NOTHING
-        is_mapping = isinstance(held, Mapping)
+        is_mapping = isinstance(container, Mapping)
         for key in _keys_of(name, self.namespace):
-            value = held.get(key, NOTHING) if is_mapping else getattr(held, key, NOTHING)
+            value = container.get(key, NOTHING) if is_mapping else getattr(container, key, NOTHING)
             if value is not NOTHING:
                 return value
         return NOTHING
@@ -165,7 +165,7 @@ class Settings(MutableMapping[str, Any]):
 
     def __init__(self, given: Mapping[str, Any], on_ready: Callable[[], None]) -> None:
         self._values: dict[str, Any] = {}  # Set directly; these override the source.
-        self._named: tuple[Any, str] | None = None
+        self._pending_source: tuple[Any, str] | None = None
         self._source = Source({}, "")
         self._warned: set[str] = set()
         self._on_ready = on_ready
@@ -174,16 +174,16 @@ class Settings(MutableMapping[str, Any]):
             self._put(name, value)
 
     def read_from(self, source: Any, namespace: str) -> None:
-        self._named = source, namespace
+        self._pending_source = source, namespace
         self._is_ready = False
 
-    def _ready(self) -> dict[str, Any]:
+    def _load_values(self) -> dict[str, Any]:
         if not self._is_ready:
             self._is_ready = True
-            if self._named is not None:
-                source, namespace = self._named
-                self._named = None
-                self._source = Source(_loaded(source), namespace)
+            if self._pending_source is not None:
+                source, namespace = self._pending_source
+                self._pending_source = None
+                self._source = Source(_import_source(source), namespace)
                 for name in self._source.names():
                     _check(name, self._source.find(name))
             self._on_ready()
@@ -194,7 +194,7 @@ class Settings(MutableMapping[str, Any]):
         self._values[name] = value
 
     def __getitem__(self, name: str) -> Any:
-        values = self._ready()
+        values = self._load_values()
         name = OLD.get(name, name)
         if name in values:
             return values[name]
@@ -209,10 +209,10 @@ class Settings(MutableMapping[str, Any]):
         self._put(_name_of(name, "") or name, value)
 
     def __delitem__(self, name: str) -> None:
-        del self._ready()[name]
+        del self._load_values()[name]
 
     def __iter__(self) -> Iterator[str]:
-        values = self._ready()
+        values = self._load_values()
         return iter({**USED, **dict.fromkeys(self._source.names()), **values})
 
     def __len__(self) -> int:
@@ -240,9 +240,11 @@ class Settings(MutableMapping[str, Any]):
             if (name not in USED or name in INSTEAD) and name not in self._warned and value
         ]
         self._warned |= {*unused}
-        ways = [f"{name} ({INSTEAD[name]})" for name in unused if name in INSTEAD]
-        rest = sorted(name for name in unused if name not in INSTEAD and _is_celerys(name))
-        if unused_names := sorted(ways) + rest:
+        explained = [f"{name} ({INSTEAD[name]})" for name in unused if name in INSTEAD]
+        unexplained = sorted(
+            name for name in unused if name not in INSTEAD and _is_celery_setting(name)
+        )
+        if unused_names := sorted(explained) + unexplained:
             logger.info("these Celery settings are ignored: %s", ", ".join(unused_names))
 
 
@@ -254,7 +256,7 @@ PARTS = (
 )
 
 
-def _is_celerys(name: str) -> bool:
+def _is_celery_setting(name: str) -> bool:
     return name.startswith(PARTS)
 
 
@@ -262,7 +264,7 @@ def _default(name: str) -> Any:
     if name in USED:
         value = USED[name]
         return dict(value) if isinstance(value, dict) else value
-    if _is_celerys(name):
+    if _is_celery_setting(name):
         return None
     raise KeyError(name)
 

@@ -125,18 +125,18 @@ async def _revoked_ids(store: Store, names: set[str]) -> set[str]:
     A revocation cancels the task's job if it can, and otherwise leaves a state record, so both are
     searched.
     """
-    found: set[str] = set()
+    task_ids: set[str] = set()
     prefix = task_tag("")
     for filters in ({"status": "pending", "name": STATE}, {"status": "cancelled"}):
         count = 0
         async for job in store.client.jobs.iterate(limit=500, **filters):
             if job.name in names:
-                found.add(task_id_of(await _message_in(store, job), job.job_id))
+                task_ids.add(task_id_of(await _message_in(store, job), job.job_id))
             elif job.name == STATE and (await store.record_in(job)).get("state") == REVOKED:
-                found.update(tag[len(prefix) :] for tag in job.tags if tag.startswith(prefix))
+                task_ids.update(tag[len(prefix) :] for tag in job.tags if tag.startswith(prefix))
             if (count := count + 1) == REVOKED_JOBS_MAX:
                 break
-    return found
+    return task_ids
 
 
 def _task_info(job: JobView, message: Message, worker: WorkerView) -> dict[str, Any]:

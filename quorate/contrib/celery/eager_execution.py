@@ -31,8 +31,8 @@ def run_eagerly(
     task_id, retries = options.get("task_id") or uuid(), options.get("retries") or 0
     running = current()
     parent = Request() if running is None else running[1]
-    hard = task.time_limit or task.app.conf.task_time_limit
-    soft = task.soft_time_limit or task.app.conf.task_soft_time_limit
+    hard_limit = task.time_limit or task.app.conf.task_time_limit
+    soft_limit = task.soft_time_limit or task.app.conf.task_soft_time_limit
     while True:
         delivery_info = {"exchange": None, "routing_key": None, "is_eager": True}
         request = Request(
@@ -40,7 +40,8 @@ def run_eagerly(
             is_eager=True, delivery_info=delivery_info | {"priority": options.get("priority")},
             hostname="localhost", parent_id=parent.id, root_id=parent.root_id or task_id,
             correlation_id=task_id, task=task.name, headers=options.get("headers"),
-            time_limit=hard, soft_time_limit=soft, timelimit=[hard, soft] if hard or soft else None,
+            time_limit=hard_limit, soft_time_limit=soft_limit,
+            timelimit=[hard_limit, soft_limit] if hard_limit or soft_limit else None,
             callbacks=listed(options.get("link")) or None,
             errbacks=listed(options.get("link_error")) or None,
         )  # fmt: skip
@@ -52,13 +53,13 @@ def run_eagerly(
             args, kwargs, options = tuple(sig.args), dict(sig.kwargs), {**options, **sig.options}
     if throws and outcome.state == states.FAILURE:
         raise outcome.value
-    _call_back(task, request, outcome, throws)
+    _run_callbacks(task, request, outcome, throws)
     trace = None if outcome.info is None else outcome.info.traceback
     value = None if isinstance(outcome.value, Ignore) else outcome.value
     return EagerResult(task_id, value, outcome.state, trace, task.name, task.app)
 
 
-def _call_back(task: Task, request: Request, outcome: Outcome, throws: bool) -> None:
+def _run_callbacks(task: Task, request: Request, outcome: Outcome, throws: bool) -> None:
     if outcome.state == states.SUCCESS:
         for callback in listed(request.callbacks):
             run_canvas(signature(callback, app=task.app).clone((outcome.value,)), throws)
@@ -71,21 +72,23 @@ def _call_back(task: Task, request: Request, outcome: Outcome, throws: bool) -> 
 
 def run_canvas(node: Signature, throws: bool) -> Any:
     """Runs a canvas in this process, and returns the result of the last step that ran."""
-    last = _run_plan(plans.plan_of(node), throws)
-    return GroupResult(uuid(), app=node.app) if last is None else last
+    last_result = _run_plan(plans.plan_of(node), throws)
+    return GroupResult(uuid(), app=node.app) if last_result is None else last_result
 
 
 def _run_plan(plan: plans.Plan, throws: bool) -> Any:
-    last: Any = None
+    last_result: Any = None
     for each in plan:
-        (step,) = [each] if last is None else plans.called([each], (last.get(),), {}, {})
+        (step,) = (
+            [each] if last_result is None else plans.called([each], (last_result.get(),), {}, {})
+        )
         result: Any
         if isinstance(step, group):
             members = [_run_plan(plans.steps_of(member), throws) for member in step.tasks]
             result = GroupResult(step.id or uuid(), members, app=step.app)
         else:
             result = run_eagerly(step.type, step.args, step.kwargs, step.options, throws)
-        result.parent, last = last, result
+        result.parent, last_result = last_result, result
         if isinstance(result, EagerResult) and result.state in (states.IGNORED, states.REJECTED):
             break
-    return last
+    return last_result

@@ -40,11 +40,13 @@ class OperationalError(CeleryError):
 
 def unreachable(error: Exception) -> OperationalError:
     """Returns an OperationalError. If kombu is loaded, it is also kombu's OperationalError."""
-    theirs = getattr(sys.modules.get("kombu.exceptions"), "OperationalError", OperationalError)
-    if issubclass(OperationalError, theirs):
+    kombu_class = getattr(sys.modules.get("kombu.exceptions"), "OperationalError", OperationalError)
+    if issubclass(OperationalError, kombu_class):
         return OperationalError(str(error))
-    both: type[OperationalError] = type("OperationalError", (OperationalError, theirs), {})
-    return both(str(error))
+    combined_class: type[OperationalError] = type(
+        "OperationalError", (OperationalError, kombu_class), {}
+    )
+    return combined_class(str(error))
 
 
 class EncodeError(CeleryError, TypeError):
@@ -131,28 +133,30 @@ def exception_of(error_type: str, message: str, modules: Iterable[str] = ()) -> 
         return TimeLimitExceeded(message)
     if error_type in LOST:
         return WorkerLostError(message)
-    kind = _class_of(error_type, modules)
-    if kind is None:
-        kind = type(error_type or "Exception", (Exception,), {"__module__": "quorate.celery"})
-    if issubclass(kind, KeyError):  # The message of a KeyError is the repr of its argument.
+    error_class = _class_of(error_type, modules)
+    if error_class is None:
+        error_class = type(
+            error_type or "Exception", (Exception,), {"__module__": "quorate.celery"}
+        )
+    if issubclass(error_class, KeyError):  # The message of a KeyError is the repr of its argument.
         try:
-            return kind(ast.literal_eval(message))
+            return error_class(ast.literal_eval(message))
         except (ValueError, SyntaxError):
             pass
     try:
-        return kind(message)
+        return error_class(message)
     except Exception:  # The constructor needs other arguments than a message.
-        made = kind.__new__(kind)
-        made.args = (message,)
-        return made
+        error = error_class.__new__(error_class)
+        error.args = (message,)
+        return error
 
 
 def _class_of(name: str, modules: Iterable[str]) -> type[BaseException] | None:
-    own = (vars(sys.modules[module]) for module in modules if module in sys.modules)
-    for names in (*own, globals(), vars(builtins)):
-        kind = names.get(name)
-        if isinstance(kind, type) and issubclass(kind, BaseException):
-            return kind
+    module_namespaces = (vars(sys.modules[module]) for module in modules if module in sys.modules)
+    for namespace in (*module_namespaces, globals(), vars(builtins)):
+        error_class = namespace.get(name)
+        if isinstance(error_class, type) and issubclass(error_class, BaseException):
+            return error_class
     return None
 
 

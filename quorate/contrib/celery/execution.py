@@ -101,12 +101,14 @@ def execute(
         signal_outcome(task, request, outcome)
         value, info = outcome.value, outcome.info
         if outcome.state in (states.SUCCESS, states.FAILURE):
-            _hook(request, task.after_return, outcome.state, value, task_id, args, kwargs, info)
+            _call_hook(
+                request, task.after_return, outcome.state, value, task_id, args, kwargs, info
+            )
         signals.task_postrun.send(task, **details, retval=value, state=outcome.state)
         return outcome
 
 
-def _hook(request: Request, hook: Callable[..., Any], *args: Any) -> None:
+def _call_hook(request: Request, hook: Callable[..., Any], *args: Any) -> None:
     """Calls a hook of the task. In a worker, an exception in the hook is logged and does not change
     the task's outcome."""
     try:
@@ -126,9 +128,9 @@ def _call(task: Task, request: Request) -> Outcome:
         task.before_start(request.id or "", request.args, request.kwargs)
         return function(*request.args, **request.kwargs)
 
-    is_plain = type(task).__call__ is _plain_call()
-    request.is_entered = is_plain
-    function: Callable[..., Any] = task.run if is_plain else task
+    has_default_call = type(task).__call__ is _default_call_method()
+    request.is_entered = has_default_call
+    function: Callable[..., Any] = task.run if has_default_call else task
     limit = request.soft_time_limit or task.soft_time_limit or task.app.conf.task_soft_time_limit
     try:
         value = call_within(limit or task.app.conf.get(SOFT_TIME_LIMIT_FLAG), call)
@@ -149,7 +151,7 @@ def _call(task: Task, request: Request) -> Outcome:
         return Outcome(states.FAILURE, error, ExceptionInfo(error))
 
 
-def _plain_call() -> Any:
+def _default_call_method() -> Any:
     from .app.task import Task
 
     return Task.__call__
@@ -162,14 +164,14 @@ def signal_outcome(task: Task, request: Request, outcome: Outcome) -> None:
     if not request.is_eager and outcome.state in (states.SUCCESS, states.FAILURE, states.RETRY):
         request.outcome = outcome
     if outcome.state == states.SUCCESS:
-        _hook(request, task.on_success, value, task_id, args, kwargs)
+        _call_hook(request, task.on_success, value, task_id, args, kwargs)
         signals.task_success.send(task, result=value)
     elif outcome.state == states.RETRY:
         reason = getattr(value, "exc", None) or value
-        _hook(request, task.on_retry, reason, task_id, args, kwargs, info)
+        _call_hook(request, task.on_retry, reason, task_id, args, kwargs, info)
         signals.task_retry.send(task, request=request, reason=value, einfo=info)
     elif outcome.state == states.FAILURE and info is not None:
-        _hook(request, task.on_failure, value, task_id, args, kwargs, info)
+        _call_hook(request, task.on_failure, value, task_id, args, kwargs, info)
         signals.task_failure.send(
             task, task_id=task_id, exception=value, args=args, kwargs=kwargs,
             traceback=value.__traceback__, einfo=info,
@@ -209,26 +211,30 @@ def work(task: Task, message: Message) -> Any:
     sender = WorkerSender(task.app, context, message)
     if task.name in internal_canvas_jobs.INTERNAL:
         return internal_canvas_jobs.run(task.name, sender)
-    left = context.last_checkpoint
-    kept = RetryCheckpoint() if left is None else msgspec.convert(left, RetryCheckpoint)
-    if kept.is_long and kept.until - time.time() > SOON_SECONDS:
-        kept.attempt = context.attempt
-        context.checkpoint(msgspec.to_builtins(kept))
+    raw_checkpoint = context.last_checkpoint
+    checkpoint = (
+        RetryCheckpoint()
+        if raw_checkpoint is None
+        else msgspec.convert(raw_checkpoint, RetryCheckpoint)
+    )
+    if checkpoint.is_long and checkpoint.until - time.time() > SOON_SECONDS:
+        checkpoint.attempt = context.attempt
+        context.checkpoint(msgspec.to_builtins(checkpoint))
         raise RetryLater(
-            kept.until - time.time(),
+            checkpoint.until - time.time(),
             "The task's retry has a long countdown and is not due yet, so the job is deferred "
             "again.",
         )
-    request = request_of_job(task, message, context, kept)
+    request = request_of_job(task, message, context, checkpoint)
     request.sender = sender
-    sender.begin_run(kept.retries)
-    if kept.returned is not None:
-        return _resume(task, sender, request, kept)
+    sender.begin_run(checkpoint.retries)
+    if checkpoint.returned is not None:
+        return _resume(task, sender, request, checkpoint)
     if message.about is not None:
-        if (given := _errback_arguments(task, message)) is None:
+        if (errback_args := _errback_arguments(task, message)) is None:
             return None
-        request.args = (*given, *request.args)
-    if not message.is_workflow_step and (reason := _why_revoked(sender, request)):
+        request.args = (*errback_args, *request.args)
+    if not message.is_workflow_step and (reason := _revocation_reason(sender, request)):
         revoked = records.state_of(states.REVOKED, TaskRevokedError(reason))
         internal_canvas_jobs.end_chain(sender, message, revoked)
         if reason != states.EXPIRED:
@@ -239,10 +245,10 @@ def work(task: Task, message: Message) -> Any:
         )
         return records.as_output(revoked)
     signals.task_received.send(task, request=request)
-    return _run(task, sender, request, kept)
+    return _run(task, sender, request, checkpoint)
 
 
-def _run(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoint) -> Any:
+def _run(task: Task, sender: WorkerSender, request: Request, checkpoint: RetryCheckpoint) -> Any:
     """Calls the task, and translates its outcome into the job's output or exception."""
     message, context = sender.message, sender.context
     output = deferral = None
@@ -256,7 +262,7 @@ def _run(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoi
         except (QuorateError, OperationalError) as error:
             if not is_temporary(error):
                 raise
-            if _save_result(sender, request, value, kept):
+            if _save_result(sender, request, value, checkpoint):
                 deferral = _deferral(error)
             else:
                 sender.send_successors(request, value)
@@ -270,7 +276,7 @@ def _run(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoi
     if outcome.state == states.IGNORED and message.is_workflow_step:
         return _custom_outcome(request)
     if isinstance(value, Retry):
-        _retry(sender, request, value, kept)
+        _retry(sender, request, value, checkpoint)
     elif outcome.state == states.REJECTED and value.requeue:
         raise RetryLater(REQUEUE_SECONDS, f"the task raised Reject and is requeued: {value.reason}")
     if request.is_replaced:
@@ -290,7 +296,9 @@ def _output(message: Message, request: Request, result: Any) -> Any:
     return result
 
 
-def _save_result(sender: WorkerSender, request: Request, value: Any, kept: RetryCheckpoint) -> bool:
+def _save_result(
+    sender: WorkerSender, request: Request, value: Any, checkpoint: RetryCheckpoint
+) -> bool:
     """Saves the result in the checkpoint. Returns False if it does not fit there."""
     canvas = sender.message.canvas
     try:
@@ -299,7 +307,7 @@ def _save_result(sender: WorkerSender, request: Request, value: Any, kept: Retry
             returned.callbacks = plans.stored_links(request.callbacks)
         if (request.chain or []) != decode(canvas.chain[::-1]):
             returned.chain = plans.stored_links(request.chain)
-        sender.context.checkpoint(msgspec.to_builtins(replace(kept, returned=returned)))
+        sender.context.checkpoint(msgspec.to_builtins(replace(checkpoint, returned=returned)))
     except (EncodeError, ValueError):  # CheckpointTooLarge is a ValueError.
         return False
     return True
@@ -310,9 +318,9 @@ def _deferral(error: Exception) -> RetryLater:
     return RetryLater(getattr(error, "retry_after", REQUEUE_SECONDS), reason)
 
 
-def _resume(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoint) -> Any:
+def _resume(task: Task, sender: WorkerSender, request: Request, checkpoint: RetryCheckpoint) -> Any:
     """Sends the successors of a task that has returned in an earlier attempt."""
-    returned, kept.returned = kept.returned, None
+    returned, checkpoint.returned = checkpoint.returned, None
     assert returned is not None
     if returned.callbacks is not None:
         request.callbacks = decode(returned.callbacks)
@@ -323,7 +331,7 @@ def _resume(task: Task, sender: WorkerSender, request: Request, kept: RetryCheck
     except (QuorateError, OperationalError) as error:
         if is_temporary(error) and time.time() - returned.at < DEFER_SECONDS_MAX:
             raise _deferral(error) from error
-        sender.context.checkpoint(msgspec.to_builtins(kept))  # A replay calls the task again.
+        sender.context.checkpoint(msgspec.to_builtins(checkpoint))  # A replay calls the task again.
         raise
     is_stored = _stores_result(task, sender.message)
     return _output(sender.message, request, returned.value if is_stored else None)
@@ -338,7 +346,7 @@ def _stores_result(task: Task, message: Message) -> bool:
     return not (task.ignores_result if ignores is None else ignores)
 
 
-def _why_revoked(sender: WorkerSender, request: Request) -> str | None:
+def _revocation_reason(sender: WorkerSender, request: Request) -> str | None:
     """Returns why the task must not run (it has expired or was revoked), or None.
 
     This check covers the revocations that the cluster cannot apply by itself.
@@ -358,7 +366,10 @@ def request_of_job(
 ) -> Request:
     args, kwargs = _arguments(task, message, kept)
     task_id, canvas = ids.task_id_of(message, context.job_id), message.canvas
-    hard, soft = message.time_limit, message.soft_time_limit  # As in Celery, only the sender's.
+    hard_limit, soft_limit = (
+        message.time_limit,
+        message.soft_time_limit,
+    )  # As in Celery, only the sender's.
     delivery_info = {
         "exchange": "",
         "routing_key": message.queue or context.queue,
@@ -387,9 +398,9 @@ def request_of_job(
         eta=datetime.fromtimestamp(kept.until, UTC).isoformat() if kept.until else message.eta,
         expires=message.expires,
         priority=message.priority,
-        timelimit=[hard, soft],
-        time_limit=hard,
-        soft_time_limit=soft,
+        timelimit=[hard_limit, soft_limit],
+        time_limit=hard_limit,
+        soft_time_limit=soft_limit,
         ignore_result=message.ignore_result,
         replaced_task_nesting=message.replaced_task_nesting,
         chain=decode(canvas.chain[::-1]) or None,  # Celery keeps the next task last.
@@ -401,10 +412,10 @@ def request_of_job(
 
 
 def _arguments(
-    task: Task, message: Message, kept: RetryCheckpoint
+    task: Task, message: Message, checkpoint: RetryCheckpoint
 ) -> tuple[list[Any], dict[str, Any]]:
-    if kept.args is not None:
-        return decode(kept.args), decode(kept.kwargs or {})
+    if checkpoint.args is not None:
+        return decode(checkpoint.args), decode(checkpoint.kwargs or {})
     if message.event is not None:  # A webhook or an event rule has submitted the job.
         fields = {"event": message.event, "body": message.body}
         fields |= {"headers": message.headers} if message.headers else {}
@@ -417,25 +428,34 @@ def _arguments(
     return args, decode(message.kwargs)
 
 
-def _retry(sender: WorkerSender, request: Request, retry: Retry, kept: RetryCheckpoint) -> None:
+def _retry(
+    sender: WorkerSender, request: Request, retry: Retry, checkpoint: RetryCheckpoint
+) -> None:
     """Prepares the next attempt of this job, or sends a new job if the retry needs one."""
     context, when = sender.context, retry.when or 0
     if isinstance(when, datetime):
         when = sender.app.seconds_until(when)
     seconds = when.total_seconds() if isinstance(when, timedelta) else float(when)
     retry.retry_after_seconds = max(seconds, 0)
-    after = RetryCheckpoint(request.retries + 1, time.time() + seconds, kept.args, kept.kwargs)
-    after.attempt, after.is_long = context.attempt, seconds > RETRY_LATER_SECONDS_MAX
+    next_checkpoint = RetryCheckpoint(
+        request.retries + 1, time.time() + seconds, checkpoint.args, checkpoint.kwargs
+    )
+    next_checkpoint.attempt, next_checkpoint.is_long = (
+        context.attempt,
+        seconds > RETRY_LATER_SECONDS_MAX,
+    )
     if (sig := retry.sig) is not None:
         if (list(sig.args), sig.kwargs) != (list(request.args), request.kwargs):
-            after.args, after.kwargs = encode(sig.args), encode(sig.kwargs)
-        is_large = len(msgspec.json.encode(after)) > CHECKPOINT_BYTES_MAX - 1024
+            next_checkpoint.args, next_checkpoint.kwargs = encode(sig.args), encode(sig.kwargs)
+        is_large = len(msgspec.json.encode(next_checkpoint)) > CHECKPOINT_BYTES_MAX - 1024
         has_changed = sig.options or (request.headers or {}) != decode(sender.message.headers)
         if (has_changed or is_large) and not sender.message.is_workflow_step:
             error = records.error_fields(retry.exc or retry)
-            sender.retry(request, sig.clone(countdown=seconds, retries=after.retries), error)
+            sender.retry(
+                request, sig.clone(countdown=seconds, retries=next_checkpoint.retries), error
+            )
             return
-    context.checkpoint(msgspec.to_builtins(after))
+    context.checkpoint(msgspec.to_builtins(next_checkpoint))
     records.log_state(context, states.RETRY, retry.exc or retry)
 
 
@@ -456,18 +476,18 @@ def _custom_outcome(request: Request) -> Any:
 def _errback_arguments(task: Task, message: Message) -> tuple[Any, ...] | None:
     """Returns the arguments of an errback: the id of the failed task, or the request, the exception
     and the traceback. Returns None if the task was revoked instead."""
-    about = message.about or {}
-    error_type = about.get("error_type") or ""
-    if about.get("status") != "failed" or error_type == states.EXPIRED:
+    failed_job = message.about or {}
+    error_type = failed_job.get("error_type") or ""
+    if failed_job.get("status") != "failed" or error_type == states.EXPIRED:
         return None
     if message.is_immutable:
         return ()
-    task_id = message.parent_id or str(about.get("id"))
+    task_id = message.parent_id or str(failed_job.get("id"))
     if not task.takes_failure_details(message.args, message.kwargs):
         return (task_id,)
-    error = exception_of(error_type, about.get("error_message") or "", [task.run.__module__])
-    request = Request(id=task_id, task=about.get("name"), called_directly=False)
-    return request, error, about.get("traceback")
+    error = exception_of(error_type, failed_job.get("error_message") or "", [task.run.__module__])
+    request = Request(id=task_id, task=failed_job.get("name"), called_directly=False)
+    return request, error, failed_job.get("traceback")
 
 
 def call_within(seconds: float | None, function: Callable[[], Any]) -> Any:
@@ -480,7 +500,7 @@ def call_within(seconds: float | None, function: Callable[[], Any]) -> Any:
     if not seconds:
         return function()
     if threading.current_thread() is threading.main_thread() and hasattr(signal, "setitimer"):
-        return _by_signal(seconds, function)
+        return _call_with_alarm(seconds, function)
     call = ThreadCall(function, SoftTimeLimitExceeded)
     timer = threading.Timer(seconds, call.interrupt)
     timer.daemon = True
@@ -491,14 +511,14 @@ def call_within(seconds: float | None, function: Callable[[], Any]) -> Any:
         timer.cancel()
 
 
-def _by_signal(seconds: float, function: Callable[[], Any]) -> Any:
-    def on_alarm(number: int, frame: Any) -> None:
+def _call_with_alarm(seconds: float, function: Callable[[], Any]) -> Any:
+    def on_alarm(signum: int, frame: Any) -> None:
         raise SoftTimeLimitExceeded
 
-    before = signal.signal(signal.SIGALRM, on_alarm)
+    previous_handler = signal.signal(signal.SIGALRM, on_alarm)
     signal.setitimer(signal.ITIMER_REAL, seconds)
     try:
         return function()
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGALRM, previous_handler)

@@ -28,11 +28,11 @@ HINTS = {
 }
 
 
-class _Instead(MetaPathFinder, Loader):
+class _AliasFinder(MetaPathFinder, Loader):
     """Resolves imports of the package `name` to the modules of the package `own`."""
 
-    def __init__(self, name: str, own: str) -> None:
-        self._name, self._own = name, own
+    def __init__(self, name: str, target_package: str) -> None:
+        self._name, self._target_package = name, target_package
         self._specs: dict[str, ModuleSpec | None] = {}
 
     def find_spec(
@@ -41,11 +41,11 @@ class _Instead(MetaPathFinder, Loader):
         return ModuleSpec(name, self) if name.partition(".")[0] == self._name else None
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        own = spec.name.replace(self._name, self._own, 1)
+        target_name = spec.name.replace(self._name, self._target_package, 1)
         try:
-            module = import_module(own)
+            module = import_module(target_name)
         except ModuleNotFoundError as error:
-            if error.name != own:
+            if error.name != target_name:
                 raise
             raise ModuleNotFoundError(
                 f"{spec.name} has no counterpart in quorate.celery{HINTS.get(spec.name, '')}",
@@ -77,8 +77,8 @@ if NAME in sys.modules and sys.modules[NAME].__name__ == NAME:
         "quorate.celery.instead` the first line of your project's __init__.py. If pytest imported "
         "celery for its plugin, uninstall pytest-celery"
     )
-if not any(isinstance(finder, _Instead) for finder in sys.meta_path):
-    sys.meta_path.insert(0, _Instead(NAME, "quorate.celery"))
+if not any(isinstance(finder, _AliasFinder) for finder in sys.meta_path):
+    sys.meta_path.insert(0, _AliasFinder(NAME, "quorate.celery"))
     sys.meta_path.insert(0, _UnsupportedAppFinder())
     if find_spec("kombu") is None:
-        sys.meta_path.insert(0, _Instead("kombu", "quorate.contrib.celery.kombu"))
+        sys.meta_path.insert(0, _AliasFinder("kombu", "quorate.contrib.celery.kombu"))

@@ -83,14 +83,14 @@ def run(name: str, sender: WorkerSender) -> None:
 # -- chords ----------------------------------------------------------------------------------------
 
 
-async def _unfinished(store: Store, chord: str) -> list[str]:
+async def _unfinished_job_ids(store: Store, chord: str) -> list[str]:
     """Returns some of the header's unfinished jobs, oldest first. This is cheaper than listing all
     jobs."""
-    found: list[JobView] = []
+    jobs: list[JobView] = []
     for status in ("pending", "running"):
         page = await store.client.jobs.list(tag=ids.chord_tag(chord), status=status, limit=PAGE)
-        found += page.items
-    return sorted({job.job_id for job in found}, key=int)
+        jobs += page.items
+    return sorted({job.job_id for job in jobs}, key=int)
 
 
 async def _header_jobs(store: Store, chord: str) -> list[JobView]:
@@ -98,24 +98,24 @@ async def _header_jobs(store: Store, chord: str) -> list[JobView]:
     the list is complete if all its jobs have ended and no newer job has appeared meanwhile."""
     jobs, tag = store.client.jobs, ids.chord_tag(chord)
     while True:
-        found = [job async for job in jobs.iterate(tag=tag, limit=PAGE)]
-        if not found or not all(job.finished for job in found):
-            return found
+        header_jobs = [job async for job in jobs.iterate(tag=tag, limit=PAGE)]
+        if not header_jobs or not all(job.finished for job in header_jobs):
+            return header_jobs
         newest = (await jobs.list(tag=tag, limit=1)).items
-        if newest and newest[0].job_id == found[0].job_id:
-            return found
+        if newest and newest[0].job_id == header_jobs[0].job_id:
+            return header_jobs
 
 
 async def _outcomes(store: Store, jobs: list[JobView]) -> dict[int, tuple[str, State | None]]:
     """Returns the task id and the final state of each member, in the order of the results. The
     state is None if the member has ended without a result: it raised Ignore or stopped its
     chain."""
-    found: dict[int, tuple[str, State | None]] = {}
+    outcomes: dict[int, tuple[str, State | None]] = {}
     for job in jobs:
         message = await store.message_in(job)
         member = message.canvas.member
         is_void = job.status == "skipped" and (message.is_continuation or job.name == CHORD_UNLOCK)
-        if member is None or member.index in found or is_void:
+        if member is None or member.index in outcomes or is_void:
             continue
         state: State | None
         if job.status == "completed":
@@ -127,25 +127,25 @@ async def _outcomes(store: Store, jobs: list[JobView]) -> dict[int, tuple[str, S
                 state = None
         else:
             state = await store.failure_of(job)
-        found[member.index] = ids.task_id_of(message, job.job_id), state
-    return dict(sorted(found.items(), key=lambda item: (item[0] < 0, abs(item[0]))))
+        outcomes[member.index] = ids.task_id_of(message, job.job_id), state
+    return dict(sorted(outcomes.items(), key=lambda item: (item[0] < 0, abs(item[0]))))
 
 
 def _unlock(sender: WorkerSender) -> None:
     message, store = sender.message, sender.store
     header = message.canvas.joins
     assert header is not None
-    unfinished = store.run(_unfinished(store, header.chord))
+    unfinished = store.run(_unfinished_job_ids(store, header.chord))
     jobs = [] if unfinished else store.run(_header_jobs(store, header.chord))
     if unfinished := unfinished or [job.job_id for job in reversed(jobs) if not job.finished]:
         sender.add_unlock(message, unfinished)
         return
     outcomes = store.run(_outcomes(store, jobs))
-    if silent := [task_id for task_id, state in outcomes.values() if state is None]:
+    if ids_without_result := [task_id for task_id, state in outcomes.values() if state is None]:
         logger.warning(
             "The body of a chord is not called, because task %s of its header raised Ignore or "
             "stopped its chain.",
-            silent[0],
+            ids_without_result[0],
         )
         return
     try:
@@ -199,8 +199,8 @@ def with_chord_results(app: Celery, args: list[Any]) -> list[Any]:
 
 
 def _on_failure(sender: WorkerSender) -> None:
-    store, app, ended = sender.store, sender.app, msgspec.convert(sender.message.job, EndedJob)
-    job = store.run(store.client.jobs.get(ended.id))
+    store, app, ended_job = sender.store, sender.app, msgspec.convert(sender.message.job, EndedJob)
+    job = store.run(store.client.jobs.get(ended_job.id))
     if not job.finished or job.status == "completed":  # Somebody has replayed the job already.
         return
     message = store.run(store.message_in(job))
@@ -216,7 +216,7 @@ def _on_failure(sender: WorkerSender) -> None:
     if state["state"] != states.FAILURE:
         # This job has taken the place of the follow-up job that would send the signal.
         if signals.task_revoked.receivers and job.name not in INTERNAL:
-            task_revoked_signal.announce(app, ended)
+            task_revoked_signal.announce(app, ended_job)
         return
     error = records.value_in(state)
     if message.canvas.joins is None:
@@ -243,7 +243,7 @@ def _after_skipped_unlock(sender: WorkerSender, header: Member) -> None:
     """Handles the failure of a job in a chord's header. The chord fails only when all the others
     have ended too."""
     store, message = sender.store, sender.message
-    unfinished = store.run(_unfinished(store, header.chord))
+    unfinished = store.run(_unfinished_job_ids(store, header.chord))
     if message.is_continuation and not unfinished:
         jobs = store.run(_header_jobs(store, header.chord))
         if jobs and all(job.status == "skipped" for job in jobs):
@@ -271,7 +271,7 @@ def call_with_details(
 
 def end_chain(sender: WorkerSender, message: Message, state: State) -> None:
     """Stores this state for all later steps of the message's chain, because they will not run."""
-    rest = plans.restored(decode(message.canvas.chain), sender.app)
-    if task_ids := [task.id for task in plans.tasks_in(rest)]:
+    remaining_steps = plans.restored(decode(message.canvas.chain), sender.app)
+    if task_ids := [task.id for task in plans.tasks_in(remaining_steps)]:
         with waiting_for_cluster():
             sender.store.run(sender.store.write(task_ids, state))

@@ -107,7 +107,7 @@ def options_of(app: Celery, sig: Signature) -> dict[str, Any]:
     name = str(sig.task)
     _check(name, sig.options)
     task = app.tasks.get(name)
-    given = {
+    options = {
         option: value
         for option in ("queue", "priority", "expires", "time_limit", "soft_time_limit")
         if (value := getattr(task, option, None)) is not None
@@ -115,11 +115,11 @@ def options_of(app: Celery, sig: Signature) -> dict[str, Any]:
     if task is not None:  # As in Celery, the settings are defaults for registered tasks only.
         for option in ("time_limit", "soft_time_limit"):
             if (limit := app.conf[f"task_{option}"]) is not None:
-                given.setdefault(option, limit)
-    given |= {option: value for option, value in sig.options.items() if value is not None}
-    given = {**route_of(app, name, sig.args, sig.kwargs, given), **given}
-    given["queue"] = queue_name(given.get("queue")) or app.conf.task_default_queue
-    return given
+                options.setdefault(option, limit)
+    options |= {option: value for option, value in sig.options.items() if value is not None}
+    options = {**route_of(app, name, sig.args, sig.kwargs, options), **options}
+    options["queue"] = queue_name(options.get("queue")) or app.conf.task_default_queue
+    return options
 
 
 def job_options(
@@ -130,40 +130,51 @@ def job_options(
     No Celery signal is sent. `is_scheduled` means that the job belongs to a schedule, so its times
     count from each run.
     """
-    given, task = options_of(app, sig), app.tasks.get(str(sig.task))
+    call_options, task = options_of(app, sig), app.tasks.get(str(sig.task))
     args, kwargs = list(sig.args), dict(sig.kwargs)
     if getattr(task, "pydantic", False):
-        args, kwargs = [*map(_dumped, args)], {name: _dumped(v) for name, v in kwargs.items()}
+        args, kwargs = (
+            [*map(_dump_model, args)],
+            {name: _dump_model(v) for name, v in kwargs.items()},
+        )
     message.protocol = PROTOCOL
     message.args, message.kwargs = encode(args), encode(kwargs)
-    message.id, message.group = given.get("task_id"), given.get("group_id")
+    message.id, message.group = call_options.get("task_id"), call_options.get("group_id")
     for field in ("root_id", "parent_id", "group_index", "ignore_result", "queue"):
-        setattr(message, field, given.get(field))
-    message.retries = given.get("retries", 0)
-    message.replaced_task_nesting = given.get("replaced_task_nesting", 0)
-    message.headers = encode(given.get("headers") or {})
-    message.properties = encode({name: given[name] for name in PROPERTIES & given.keys()})
-    message.priority = given.get("priority", app.conf.task_default_priority)
-    message.time_limit = given.get("time_limit")
-    message.soft_time_limit = given.get("soft_time_limit")
-    own = {option: given[option] for option in OWN & given.keys()}
-    message.job_options = encode({option: own[option] for option in own.keys() - ONCE})
-    if listed(given.get("link")) or listed(given.get("link_error")):
+        setattr(message, field, call_options.get(field))
+    message.retries = call_options.get("retries", 0)
+    message.replaced_task_nesting = call_options.get("replaced_task_nesting", 0)
+    message.headers = encode(call_options.get("headers") or {})
+    message.properties = encode(
+        {name: call_options[name] for name in PROPERTIES & call_options.keys()}
+    )
+    message.priority = call_options.get("priority", app.conf.task_default_priority)
+    message.time_limit = call_options.get("time_limit")
+    message.soft_time_limit = call_options.get("soft_time_limit")
+    native_options = {option: call_options[option] for option in OWN & call_options.keys()}
+    message.job_options = encode(
+        {option: native_options[option] for option in native_options.keys() - ONCE}
+    )
+    if listed(call_options.get("link")) or listed(call_options.get("link_error")):
         canvas = message.before = message.canvas
-        canvas.callbacks = stored_links(given.get("link"))
-        canvas.errbacks = stored_links(given.get("link_error"))
-    wanted: dict[str, Any] = {
-        **own,
-        "queue": given["queue"],
+        canvas.callbacks = stored_links(call_options.get("link"))
+        canvas.errbacks = stored_links(call_options.get("link_error"))
+    options: dict[str, Any] = {
+        **native_options,
+        "queue": call_options["queue"],
         "priority": priority_of(app, message.priority),
         "timeout": message.time_limit or NO_LIMIT_SECONDS,
         "max_retries": LOSSES_MAX if task is not None and task.is_acked_late else 0,
     }
-    wanted = {option: value for option, value in wanted.items() if value is not None}
-    return wanted | (_schedule_times(app, given) if is_scheduled else _times(app, given, message))
+    options = {option: value for option, value in options.items() if value is not None}
+    return options | (
+        _schedule_timing_options(app, call_options)
+        if is_scheduled
+        else _timing_options(app, call_options, message)
+    )
 
 
-def _dumped(value: Any) -> Any:
+def _dump_model(value: Any) -> Any:
     return value.model_dump(mode="json") if hasattr(type(value), "model_dump") else value
 
 
@@ -192,21 +203,21 @@ def _seconds(value: float | timedelta) -> float:
     return value.total_seconds() if isinstance(value, timedelta) else value
 
 
-def _times(app: Celery, given: dict[str, Any], message: Message) -> dict[str, Any]:
+def _timing_options(app: Celery, call_options: dict[str, Any], message: Message) -> dict[str, Any]:
     """Returns the timing options of the job. A task whose time has passed runs at once, as in
     Celery."""
     times: dict[str, Any] = {}
     now = due = datetime.now(UTC)
-    if given.get("countdown"):
-        times["delay"] = max(_seconds(given["countdown"]), 0)
+    if call_options.get("countdown"):
+        times["delay"] = max(_seconds(call_options["countdown"]), 0)
         due = now + timedelta(seconds=times["delay"])
         message.eta = due.isoformat()
-    elif given.get("eta") is not None:
-        eta = app.aware(given["eta"])
+    elif call_options.get("eta") is not None:
+        eta = app.aware(call_options["eta"])
         message.eta = eta.isoformat()
         if eta > now:
             times["run_at"] = due = eta
-    if (expires := given.get("expires")) is not None:
+    if (expires := call_options.get("expires")) is not None:
         if isinstance(expires, (int, float, timedelta)):
             expires = now + timedelta(seconds=_seconds(expires))
         expires = app.aware(expires)
@@ -217,8 +228,8 @@ def _times(app: Celery, given: dict[str, Any], message: Message) -> dict[str, An
     return times
 
 
-def _schedule_times(app: Celery, given: dict[str, Any]) -> dict[str, Any]:
-    if (expires := given.get("expires")) is None:
+def _schedule_timing_options(app: Celery, call_options: dict[str, Any]) -> dict[str, Any]:
+    if (expires := call_options.get("expires")) is None:
         return {}
     is_relative = isinstance(expires, (int, float, timedelta))
     seconds = _seconds(expires) if is_relative else app.seconds_until(expires)

@@ -24,15 +24,15 @@ async def store(app: Celery) -> None:
     """Stores the rate limits in the cluster, and warns that all workers share them."""
     if app.conf.worker_disable_rate_limits:
         return
-    wanted = {
+    rates = {
         name: rate
         for name, task in app.tasks.items()
         if (rate := rate_text(task.rate_limit or app.conf.task_default_rate_limit))
     }
-    names, stored = app.scheduler.client.task_names, []
-    for name, rate in wanted.items():
+    task_names_api, stored = app.scheduler.client.task_names, []
+    for name, rate in rates.items():
         try:
-            await names.change(name, rate=rate)
+            await task_names_api.change(name, rate=rate)
             stored.append(f"{name} ({rate})")
         except QuorateError as error:
             text = (

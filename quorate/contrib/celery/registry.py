@@ -35,28 +35,28 @@ class TaskRegistry(dict[str, Any]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._shared = 0  # The number of shared tasks that have been added.
-        self._plain: list[Any] = []  # tasks to which the settings have not been applied
+        self._shared_count = 0  # The number of shared tasks that have been added.
+        self._unannotated: list[Any] = []  # tasks to which the settings have not been applied
 
     def __missing__(self, name: str) -> Any:
         raise NotRegistered(name)
 
     def __setitem__(self, name: str, task: Any) -> None:
         super().__setitem__(name, task)
-        self._plain.append(task)
+        self._unannotated.append(task)
 
     def register(self, task: Any) -> None:
         self[task.name] = task
 
     def complete(self, app: Celery, shared: Shared) -> None:
         """Adds the shared tasks that are new, and applies `task_annotations` to all new tasks."""
-        while self._shared < len(shared):
-            function, options = shared[self._shared]
-            self._shared += 1
+        while self._shared_count < len(shared):
+            function, options = shared[self._shared_count]
+            self._shared_count += 1
             make_task(app, function, options)
-        if self._plain:
-            plain, self._plain = self._plain, []
-            for task in plain:
+        if self._unannotated:
+            unannotated, self._unannotated = self._unannotated, []
+            for task in unannotated:
                 for name, value in _annotations(app, task):
                     setattr(task, name, value)
 
@@ -64,34 +64,42 @@ class TaskRegistry(dict[str, Any]):
 def _annotations(app: Celery, task: Any) -> list[tuple[str, Any]]:
     """Returns a task's attributes from `task_annotations`. Later pairs override earlier ones."""
     configured = app.conf.task_annotations or ()
-    found: list[tuple[str, Any]] = []
-    for each in configured if isinstance(configured, (list, tuple)) else (configured,):
-        if isinstance(each, Mapping):
+    attributes: list[tuple[str, Any]] = []
+    for annotation in configured if isinstance(configured, (list, tuple)) else (configured,):
+        if isinstance(annotation, Mapping):
             for key in ("*", task.name):
-                found += (each.get(key) or {}).items()
+                attributes += (annotation.get(key) or {}).items()
         else:
-            found += (each.annotate(task) or {}).items()
-    return found
+            attributes += (annotation.annotate(task) or {}).items()
+    return attributes
 
 
 def make_task(app: Celery, function: Callable[..., Any], options: Mapping[str, Any]) -> Any:
     """Creates and registers a task. If its name is taken, returns the existing task."""
-    given = dict(options)
-    name = given.pop("name", None) or app.gen_task_name(function.__name__, function.__module__)
+    task_options = dict(options)
+    name = task_options.pop("name", None) or app.gen_task_name(
+        function.__name__, function.__module__
+    )
     if name in app._tasks:
-        known = app._tasks[name]
-        if getattr(known, "__wrapped__", function).__qualname__ != function.__qualname__:
+        existing = app._tasks[name]
+        if getattr(existing, "__wrapped__", function).__qualname__ != function.__qualname__:
             logger.warning(
                 "two tasks are named %s, and only the first is used. Give one of them a name=", name
             )
-        return known
-    _check(name, given)
-    base = given.pop("base", None) or app.Task
-    is_bound = given.pop("bind", False)
-    of_models = {option: given.pop(option) for option in PYDANTIC_OPTIONS & given.keys()}
-    run = with_models(function, of_models) if of_models.get("pydantic") else function
+        return existing
+    _check(name, task_options)
+    base = task_options.pop("base", None) or app.Task
+    is_bound = task_options.pop("bind", False)
+    pydantic_options = {
+        option: task_options.pop(option) for option in PYDANTIC_OPTIONS & task_options.keys()
+    }
+    run = with_models(function, pydantic_options) if pydantic_options.get("pydantic") else function
     fields = {
-        **{option: value for option, value in given.items() if option not in ("shared", "lazy")},
+        **{
+            option: value
+            for option, value in task_options.items()
+            if option not in ("shared", "lazy")
+        },
         "name": name,
         "_app": app,
         "run": run if is_bound else staticmethod(run),
@@ -99,7 +107,7 @@ def make_task(app: Celery, function: Callable[..., Any], options: Mapping[str, A
         "__module__": function.__module__,
         "__wrapped__": function,
         "abstract": False,
-        "pydantic": bool(of_models.get("pydantic")),
+        "pydantic": bool(pydantic_options.get("pydantic")),
     }
     task = type(function.__name__, (base,), fields)()
     task.__name__ = function.__name__
@@ -186,21 +194,24 @@ def with_models(function: Callable[..., Any], options: Mapping[str, Any]) -> Cal
     """Implements `@app.task(pydantic=True)`. Arguments that are annotated with a model are
     validated into that model, and a returned model is converted to a dict."""
     signature = signature_of(function)
-    how = {"strict": options.get("pydantic_strict"), "context": options.get("pydantic_context")}
-    dump = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
+    validate_options = {
+        "strict": options.get("pydantic_strict"),
+        "context": options.get("pydantic_context"),
+    }
+    dump_options = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        given = signature.bind(*args, **kwargs)
+        bound = signature.bind(*args, **kwargs)
         hints = typing.get_type_hints(function)
-        for name, value in given.arguments.items():
+        for name, value in bound.arguments.items():
             hint = hints.get(name)
             is_union = typing.get_origin(hint) in (typing.Union, UnionType)
             model = next(filter(_is_model, typing.get_args(hint) if is_union else [hint]), None)
             if model is not None and value is not None and not isinstance(value, model):
-                given.arguments[name] = model.model_validate(value, **how)
-        result = function(*given.args, **given.kwargs)
-        return result.model_dump(**dump) if _is_model(type(result)) else result
+                bound.arguments[name] = model.model_validate(value, **validate_options)
+        result = function(*bound.args, **bound.kwargs)
+        return result.model_dump(**dump_options) if _is_model(type(result)) else result
 
     return call
 

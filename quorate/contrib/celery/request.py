@@ -153,8 +153,8 @@ def running(task: Task, request: Request) -> Iterator[Request]:
 
 def request_of(task: Task) -> Request:
     """Returns the request of the task's innermost run, or an empty request."""
-    for known, request in reversed(_running.get()):
-        if known is task:
+    for running_task, request in reversed(_running.get()):
+        if running_task is task:
             return request
     return Request()
 

@@ -119,21 +119,21 @@ class AsyncResult(ResultBase):
 
         return Lookup(self.app, self.id, self._job_id)
 
-    def _seen(self) -> ObservedState:
+    def _observed_state(self) -> ObservedState:
         found: ObservedState = self._lookup.now()
         return found
 
     @property
     def state(self) -> str:
         """PENDING, STARTED, RETRY, SUCCESS, FAILURE, REVOKED, or the task's custom state."""
-        return self._seen().state
+        return self._observed_state().state
 
     status = state
 
     @property
     def result(self) -> Any:
         """The task's return value or exception, or the `meta` of its custom state."""
-        return self._seen().value()
+        return self._observed_state().value()
 
     info = result
 
@@ -154,19 +154,19 @@ class AsyncResult(ResultBase):
 
     @property
     def name(self) -> str | None:
-        return self._seen().name or None
+        return self._observed_state().name or None
 
     @property
     def worker(self) -> str | None:
-        return self._seen().worker
+        return self._observed_state().worker
 
     @property
     def queue(self) -> str | None:
-        return self._seen().queue
+        return self._observed_state().queue
 
     @property
     def date_done(self) -> Any:
-        return self._seen().finished_at
+        return self._observed_state().finished_at
 
     def get(
         self,
@@ -182,11 +182,11 @@ class AsyncResult(ResultBase):
         """
         if self.ignored:
             return None
-        seen: ObservedState | None = self._lookup.end(timeout)
-        if seen is None:
+        observed: ObservedState | None = self._lookup.end(timeout)
+        if observed is None:
             raise TimeoutError("The operation timed out.")
-        value = seen.value()
-        if propagate and seen.state in states.PROPAGATE_STATES:
+        value = observed.value()
+        if propagate and observed.state in states.PROPAGATE_STATES:
             raise self._error_to_raise(value)
         if callback is not None:
             callback(self.id, value)
@@ -196,10 +196,10 @@ class AsyncResult(ResultBase):
 
     def maybe_throw(self, propagate: bool = True, callback: Any = None) -> Any:
         """Raises the task's exception if it has failed, or returns its current result."""
-        seen = self._seen()
-        if propagate and seen.state in states.PROPAGATE_STATES:
-            raise seen.value()
-        return seen.value()
+        observed = self._observed_state()
+        if propagate and observed.state in states.PROPAGATE_STATES:
+            raise observed.value()
+        return observed.value()
 
     maybe_reraise = maybe_throw
 
@@ -296,7 +296,7 @@ class ResultSet(ResultBase):
 
         countdown, values = Countdown(timeout), []
         if propagate:
-            wait_for_all([each._lookup for each in self._single()], countdown)
+            wait_for_all([each._lookup for each in self._remote_results()], countdown)
         try:
             for each in self.results:
                 values.append(
@@ -310,11 +310,11 @@ class ResultSet(ResultBase):
     join = get
     join_native = get
 
-    def _single(self) -> Iterator[Any]:
+    def _remote_results(self) -> Iterator[Any]:
         """Yields the results at any depth that have to be fetched from the cluster."""
         for each in self.results:
             if isinstance(each, ResultSet):
-                yield from each._single()
+                yield from each._remote_results()
             elif type(each) is AsyncResult and not each.ignored:
                 yield each
 
@@ -448,7 +448,9 @@ def allow_join_result() -> Iterator[None]:
 def result_from_tuple(value: Sequence[Any], app: Celery | None = None) -> Any:
     """Rebuilds a result from the value of its `as_tuple()`."""
     (result_id, parent), members = value
-    before = result_from_tuple(parent, app) if parent else None
+    parent_result = result_from_tuple(parent, app) if parent else None
     if members is None:
-        return AsyncResult(result_id, app=app, parent=before)
-    return GroupResult(result_id, [result_from_tuple(each, app) for each in members], before, app)
+        return AsyncResult(result_id, app=app, parent=parent_result)
+    return GroupResult(
+        result_id, [result_from_tuple(each, app) for each in members], parent_result, app
+    )

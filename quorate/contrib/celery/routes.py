@@ -25,11 +25,11 @@ def route_of(app: Celery, name: str, args: Any, kwargs: Any, options: Mapping[st
     for router in _routers(app.conf.task_routes):
         route = router(name, args, kwargs, options, app.tasks.get(name))
         if route:
-            return _checked({"queue": route} if isinstance(route, str) else route, name)
+            return _validate_route({"queue": route} if isinstance(route, str) else route, name)
     return {}
 
 
-def _checked(route: Route, name: str) -> Route:
+def _validate_route(route: Route, name: str) -> Route:
     if "queue" not in route and (route.keys() & {"exchange", "routing_key"}):
         raise ImproperlyConfigured(
             f"task_routes names an exchange or a routing key for {name}, but only queues "
@@ -43,25 +43,25 @@ def _routers(routes: Any) -> Iterator[Callable[..., Any]]:
         return
     if isinstance(routes, (Mapping, str)) or callable(routes):
         routes = (routes,)
-    for each in routes:
-        if isinstance(each, str):
-            module, _, function = each.replace(":", ".").rpartition(".")
-            each = getattr(import_module(module), function)  # noqa: PLW2901
-        if callable(each):
-            yield _called(each)
+    for router in routes:
+        if isinstance(router, str):
+            module, _, function = router.replace(":", ".").rpartition(".")
+            router = getattr(import_module(module), function)  # noqa: PLW2901
+        if callable(router):
+            yield _function_router(router)
         else:
-            pairs = each.items() if isinstance(each, Mapping) else each
-            yield _by_pattern(pairs)
+            pairs = router.items() if isinstance(router, Mapping) else router
+            yield _pattern_router(pairs)
 
 
-def _called(router: Callable[..., Any]) -> Callable[..., Any]:
+def _function_router(router: Callable[..., Any]) -> Callable[..., Any]:
     def call(name: str, args: Any, kwargs: Any, options: Any, task: Any) -> Any:
         return router(name, args, kwargs, dict(options), task=task)
 
     return call
 
 
-def _by_pattern(pairs: Iterable[tuple[Any, Any]]) -> Callable[..., Any]:
+def _pattern_router(pairs: Iterable[tuple[Any, Any]]) -> Callable[..., Any]:
     table = [(_pattern(key), route) for key, route in pairs]
 
     def route_for(name: str, *more: Any) -> Any:
@@ -91,8 +91,8 @@ def priority_of(app: Celery, priority: int | None) -> int | None:
         raise ValueError(f"a priority is an integer from 0 to 255, not {priority!r}")
     conf = app.conf
     steps = (conf.broker_transport_options or {}).get("priority_steps") or REDIS_STEPS
-    highest = conf.task_queue_max_priority
-    if priority is None and len(steps) <= STEPS_AFTER_DEFAULT and not highest:
+    max_priority = conf.task_queue_max_priority
+    if priority is None and len(steps) <= STEPS_AFTER_DEFAULT and not max_priority:
         return None
     broker = str(os.environ.get("CELERY_BROKER_URL") or conf.broker_url or "")
     if priority and not broker:
@@ -107,6 +107,6 @@ def priority_of(app: Celery, priority: int | None) -> int | None:
         if len(steps) <= len(REDIS_STEPS):
             return (5, 7, 8, 10)[step]
         return step + (5 if len(steps) <= STEPS_AFTER_DEFAULT else 1)
-    if highest:
-        return 10 - min(priority, highest, 9)
+    if max_priority:
+        return 10 - min(priority, max_priority, 9)
     return 5 - min((priority + 2) // 3, 4)

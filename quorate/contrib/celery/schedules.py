@@ -15,7 +15,7 @@ _NAME = re.compile(r"[a-z]{3,}", re.IGNORECASE)
 ROUND = "2000-01-01T00:00:00Z"  # The origin of intervals that are `relative`.
 
 
-def _text(value: Field) -> str:
+def _field_text(value: Field) -> str:
     if isinstance(value, int):
         return str(value)
     text = value if isinstance(value, str) else ",".join(str(each) for each in value)
@@ -84,7 +84,7 @@ class crontab:
                 f"Celery's crontab() does not support the argument {', '.join(sorted(unknown))} "
                 "on Quorate. Remove it"
             )
-        fields = map(_text, (minute, hour, day_of_month, month_of_year, day_of_week))
+        fields = map(_field_text, (minute, hour, day_of_month, month_of_year, day_of_week))
         self.fields = tuple(fields)
 
     @classmethod
@@ -97,8 +97,8 @@ class crontab:
     def line(self) -> str:
         """The cron expression. Celery requires both day fields to match, which `+` expresses."""
         minute, hour, day, month, weekday = self.fields
-        both = "+" if weekday[0] != "*" and day[0] != "*" else ""
-        return f"{minute} {hour} {day} {month} {both}{weekday}"
+        and_marker = "+" if weekday[0] != "*" and day[0] != "*" else ""
+        return f"{minute} {hour} {day} {month} {and_marker}{weekday}"
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, crontab) and other.fields == self.fields
@@ -117,8 +117,8 @@ class schedule(BaseSchedule):
         self, run_every: float | timedelta, relative: bool = False, nowfun: Any = None, **more: Any
     ) -> None:
         super().__init__(nowfun, more.get("app"))
-        is_span = isinstance(run_every, timedelta)
-        self.seconds = run_every.total_seconds() if is_span else float(run_every)  # type: ignore
+        is_timedelta = isinstance(run_every, timedelta)
+        self.seconds = run_every.total_seconds() if is_timedelta else float(run_every)  # type: ignore
         self.relative = relative
 
     @property
@@ -130,8 +130,12 @@ class schedule(BaseSchedule):
         return remaining(start, self.run_every, now, self.relative)
 
     def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
-        left = self.remaining_estimate(last_run_at).total_seconds()
-        return schedstate(True, self.seconds) if left <= 0 else schedstate(False, left)
+        remaining_seconds = self.remaining_estimate(last_run_at).total_seconds()
+        return (
+            schedstate(True, self.seconds)
+            if remaining_seconds <= 0
+            else schedstate(False, remaining_seconds)
+        )
 
     def __repr__(self) -> str:
         return f"<freq: {self.seconds:.2f} seconds>"

@@ -27,7 +27,7 @@ TYPE, VALUE = "__type__", "__value__"
 PLAIN = (str, int, float, bool, type(None))
 BUILT_IN = (None, "json", "msgpack", "yaml", "pickle")  # the settings refuse pickle
 
-_READ: dict[str, Callable[[Any], Any]] = {
+_DECODERS: dict[str, Callable[[Any], Any]] = {
     "datetime": datetime.fromisoformat,
     "date": date.fromisoformat,
     "time": time.fromisoformat,
@@ -103,7 +103,7 @@ def _encode_with_codec(value: Any, codec: Codec) -> Any:
         return [_encode_with_codec(each, codec) for each in value]
     is_signature = isinstance(value, dict) and kind.__module__.startswith(f"{__package__}.")
     if is_signature or (kind is dict and all(type(name) is str for name in value)):
-        return _mapping(value, lambda each: _encode_with_codec(each, codec))
+        return _encode_mapping(value, lambda each: _encode_with_codec(each, codec))
     try:
         data = codec[0](value)
     except Exception as error:
@@ -121,22 +121,23 @@ def _as_json(value: Any) -> Any:
     if isinstance(value, PLAIN):
         return value
     if isinstance(value, Mapping):
-        return _mapping(value, _as_json)
+        return _encode_mapping(value, _as_json)
     if isinstance(value, (list, tuple)):
         return [_as_json(each) for each in value]
-    return _tagged(value)
+    return _encode_tagged(value)
 
 
-def _mapping(value: Mapping[Any, Any], convert: Callable[[Any], Any]) -> Any:
+def _encode_mapping(value: Mapping[Any, Any], convert: Callable[[Any], Any]) -> Any:
     pairs = [
-        (name if isinstance(name, str) else _key(name), convert(v)) for name, v in value.items()
+        (name if isinstance(name, str) else _encode_key(name), convert(v))
+        for name, v in value.items()
     ]
     if any(name[:1] == "$" or name == TYPE for name, _ in pairs):
         return {TYPE: "dict", VALUE: pairs}
     return dict(pairs)
 
 
-def _key(name: Any) -> str:
+def _encode_key(name: Any) -> str:
     """Converts a dict key to a string, as the `json` module does."""
     if isinstance(name, str):
         return name
@@ -147,7 +148,7 @@ def _key(name: Any) -> str:
     raise EncodeError(f"JSON keys must be strings, not {type(name).__name__}: {name!r}")
 
 
-def _tagged(value: Any) -> Any:
+def _encode_tagged(value: Any) -> Any:
     match value:
         case datetime() | date() | time():
             return {TYPE: type(value).__name__, VALUE: value.isoformat()}
@@ -159,8 +160,8 @@ def _tagged(value: Any) -> Any:
             return {TYPE: "decimal", VALUE: str(value)}
         case bytes() | bytearray() | memoryview():
             return {TYPE: "bytes", VALUE: base64.b64encode(value).decode()}
-    if callable(own := getattr(value, "__json__", None)):
-        return _as_json(own())
+    if callable(to_json := getattr(value, "__json__", None)):
+        return _as_json(to_json())
     if type(value).__module__ == "django.utils.functional":  # A lazily translated string.
         return str(value)
     raise EncodeError(
@@ -175,6 +176,6 @@ def decode(value: Any) -> Any:
         return [decode(each) for each in value]
     if not isinstance(value, dict):
         return value
-    if value.keys() == {TYPE, VALUE} and (read := _READ.get(value[TYPE])) is not None:
-        return read(value[VALUE])
+    if value.keys() == {TYPE, VALUE} and (decoder := _DECODERS.get(value[TYPE])) is not None:
+        return decoder(value[VALUE])
     return {name: decode(each) for name, each in value.items()}

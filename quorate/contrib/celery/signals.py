@@ -28,7 +28,7 @@ class Signal:
 
     @property
     def receivers(self) -> list[Receiver]:
-        return [found for _, _, get in self._receivers if (found := get()) is not None]
+        return [found for _, _, reference in self._receivers if (found := reference()) is not None]
 
     def connect(
         self,
@@ -49,8 +49,8 @@ class Signal:
             return lambda function: self.connect(
                 function, sender=sender, weak=weak, dispatch_uid=dispatch_uid
             )
-        if not any(_is_row(row, receiver, sender, dispatch_uid) for row in self._receivers):
-            self._receivers.append((dispatch_uid, sender, _held(receiver, weak)))
+        if not any(_matches_row(row, receiver, sender, dispatch_uid) for row in self._receivers):
+            self._receivers.append((dispatch_uid, sender, _make_reference(receiver, weak)))
         return receiver
 
     def disconnect(
@@ -59,40 +59,40 @@ class Signal:
         """Disconnects a receiver, and returns whether it was connected."""
         before = self._receivers
         self._receivers = [
-            row for row in before if not _is_row(row, receiver, sender, dispatch_uid)
+            row for row in before if not _matches_row(row, receiver, sender, dispatch_uid)
         ]
         return len(self._receivers) < len(before)
 
     def send(self, sender: Any, **details: Any) -> list[tuple[Receiver, Any]]:
         """Calls each receiver. An exception is logged, and returned as that receiver's response."""
-        answers: list[tuple[Receiver, Any]] = []
-        for _, wanted, get in [*self._receivers]:
-            receiver = get()
-            if receiver is None or not _fits(wanted, sender):
+        responses: list[tuple[Receiver, Any]] = []
+        for _, sender_filter, reference in [*self._receivers]:
+            receiver = reference()
+            if receiver is None or not _matches_sender(sender_filter, sender):
                 continue
             try:
-                answer = receiver(signal=self, sender=sender, **details)
+                response = receiver(signal=self, sender=sender, **details)
             except Exception as error:
                 logger.exception("the receiver %r of the signal %s failed", receiver, self.name)
-                answer = error
-            answers.append((receiver, answer))
-        return answers
+                response = error
+            responses.append((receiver, response))
+        return responses
 
 
-def _fits(wanted: Any, sender: Any) -> bool:
+def _matches_sender(sender_filter: Any, sender: Any) -> bool:
     """Returns whether a sender matches a receiver's filter. A task also matches its name."""
-    if wanted is None or wanted == sender:
+    if sender_filter is None or sender_filter == sender:
         return True
     name = getattr(sender, "name", None)
-    return name is not None and name == (getattr(wanted, "name", None) or wanted)
+    return name is not None and name == (getattr(sender_filter, "name", None) or sender_filter)
 
 
-def _is_row(row: Row, receiver: Any, sender: Any, uid: Any) -> bool:
-    known_uid, known_sender, get = row
-    return bool(known_sender == sender and (known_uid == uid if uid else get() == receiver))
+def _matches_row(row: Row, receiver: Any, sender: Any, uid: Any) -> bool:
+    row_uid, row_sender, reference = row
+    return bool(row_sender == sender and (row_uid == uid if uid else reference() == receiver))
 
 
-def _held(receiver: Receiver, weak: bool) -> Callable[[], Receiver | None]:
+def _make_reference(receiver: Receiver, weak: bool) -> Callable[[], Receiver | None]:
     if not weak:
         return lambda: receiver
     if inspect.ismethod(receiver):
@@ -100,15 +100,15 @@ def _held(receiver: Receiver, weak: bool) -> Callable[[], Receiver | None]:
     return weakref.ref(receiver)
 
 
-class _Missing(Signal):
+class _UnsupportedSignal(Signal):
     """A signal that is never sent. Connecting to it raises an error with the alternative."""
 
-    def __init__(self, name: str, instead: str) -> None:
+    def __init__(self, name: str, alternative: str) -> None:
         super().__init__(name)
-        self._instead = instead
+        self._alternative = alternative
 
     def connect(self, *args: Any, **more: Any) -> Any:
-        raise ImproperlyConfigured(f"the signal {self.name} is not supported: {self._instead}")
+        raise ImproperlyConfigured(f"the signal {self.name} is not supported: {self._alternative}")
 
 
 before_task_publish = Signal("before_task_publish")
@@ -132,16 +132,18 @@ setup_logging = Signal("setup_logging")
 after_setup_logger = Signal("after_setup_logger")
 after_setup_task_logger = Signal("after_setup_task_logger")
 
-_EVENTS = "use the job's events (GET /v1/jobs/{id}/events) or the cluster's metrics"
-task_rejected = _Missing("task_rejected", _EVENTS)
-task_unknown = _Missing(
+_EVENTS_ADVICE = "use the job's events (GET /v1/jobs/{id}/events) or the cluster's metrics"
+task_rejected = _UnsupportedSignal("task_rejected", _EVENTS_ADVICE)
+task_unknown = _UnsupportedSignal(
     "task_unknown", "such jobs fail with `unknown_task`, for which you can set an alert"
 )
-task_internal_error = _Missing("task_internal_error", "use task_failure")
-worker_shutting_down = _Missing("worker_shutting_down", "use worker_shutdown")
-worker_before_create_process = _Missing(
+task_internal_error = _UnsupportedSignal("task_internal_error", "use task_failure")
+worker_shutting_down = _UnsupportedSignal("worker_shutting_down", "use worker_shutdown")
+worker_before_create_process = _UnsupportedSignal(
     "worker_before_create_process", "use worker_process_init, in the new process"
 )
-beat_embedded_init = _Missing("beat_embedded_init", "use beat_init")
-heartbeat_sent = _Missing("heartbeat_sent", "`quorate workers list` shows the connected workers")
-eventlet_pool_started = _Missing("eventlet_pool_started", "use worker_process_init")
+beat_embedded_init = _UnsupportedSignal("beat_embedded_init", "use beat_init")
+heartbeat_sent = _UnsupportedSignal(
+    "heartbeat_sent", "`quorate workers list` shows the connected workers"
+)
+eventlet_pool_started = _UnsupportedSignal("eventlet_pool_started", "use worker_process_init")

@@ -37,10 +37,10 @@ class Countdown:
     """The remaining time of a timeout."""
 
     def __init__(self, seconds: float | None) -> None:
-        self._until = None if seconds is None else time.monotonic() + seconds
+        self._deadline = None if seconds is None else time.monotonic() + seconds
 
     def remaining(self) -> float | None:
-        return None if self._until is None else max(self._until - time.monotonic(), 0.0)
+        return None if self._deadline is None else max(self._deadline - time.monotonic(), 0.0)
 
     def is_over(self) -> bool:
         return self.remaining() == 0.0
@@ -78,53 +78,53 @@ class Lookup:
         self._app = app
         self._id = task_id
         self._job_id = job_id
-        self._ended: ObservedState | None = None
+        self._final_state: ObservedState | None = None
 
     @property
     def _store(self) -> Store:
         return Store(self._app)
 
-    def _own_state(self) -> ObservedState | None:
+    def _in_memory_state(self) -> ObservedState | None:
         """Returns the task's state if its hooks are running here. Celery stores a task's state
         before it calls the hooks. Here the state is stored when the job ends, so the hooks get it
         from memory."""
         if (request := ending(self._id)) is None:
             return None
         outcome = request.outcome
-        seen = ObservedState(outcome.state, name=request.task, worker=request.hostname)
-        seen.queue = (request.delivery_info or {}).get("routing_key")
+        observed = ObservedState(outcome.state, name=request.task, worker=request.hostname)
+        observed.queue = (request.delivery_info or {}).get("routing_key")
         if outcome.state == states.SUCCESS:
-            seen.output = decode(request.stored_result)
+            observed.output = decode(request.stored_result)
         else:
             cause = getattr(outcome.value, "exc", None) if outcome.state == states.RETRY else None
-            seen.output, seen.traceback = cause or outcome.value, outcome.info.traceback
+            observed.output, observed.traceback = cause or outcome.value, outcome.info.traceback
         if outcome.state != states.RETRY:
-            seen.finished_at = datetime.now(UTC)
-        return seen
+            observed.finished_at = datetime.now(UTC)
+        return observed
 
     def now(self) -> ObservedState:
-        if (own := self._own_state()) is not None:
-            return own
-        if self._ended is None:
-            seen = self._store.run(self._poll())
-            if seen.state not in states.READY_STATES:
-                return seen
-            self._ended = seen
-        return self._ended
+        if (in_memory := self._in_memory_state()) is not None:
+            return in_memory
+        if self._final_state is None:
+            observed = self._store.run(self._poll())
+            if observed.state not in states.READY_STATES:
+                return observed
+            self._final_state = observed
+        return self._final_state
 
     def end(self, timeout: float | None) -> ObservedState | None:
         """Waits for a final state. Returns None after the timeout."""
-        if (own := self._own_state()) is not None and own.state != states.RETRY:
-            return own
-        if self._ended is None:
-            self._ended = self._store.run(self._wait(Countdown(timeout)))
-        return self._ended
+        if (in_memory := self._in_memory_state()) is not None and in_memory.state != states.RETRY:
+            return in_memory
+        if self._final_state is None:
+            self._final_state = self._store.run(self._wait(Countdown(timeout)))
+        return self._final_state
 
     def traceback(self) -> str | None:
         return self.now().traceback
 
     async def _poll(self) -> ObservedState:
-        return await self._seen(await self._find())
+        return await self._state_of(await self._find())
 
     async def _wait(self, countdown: Countdown) -> ObservedState | None:
         pause, client = FIRST_PAUSE_SECONDS, self._store.client
@@ -143,24 +143,24 @@ class Lookup:
                     job = None
             if job is not None and await self._is_void(job):
                 job = await self._find()
-            if (seen := await self._seen(job)).state in states.READY_STATES:
-                return seen
+            if (observed := await self._state_of(job)).state in states.READY_STATES:
+                return observed
             if countdown.is_over():
                 return None
-            job, left = None, countdown.remaining()
-            await LoopThread.pause(pause if left is None else min(pause, left))
+            job, remaining = None, countdown.remaining()
+            await LoopThread.pause(pause if remaining is None else min(pause, remaining))
             pause = min(pause * 1.3, LONGEST_PAUSE_SECONDS)
 
     async def _find(self) -> JobView | None:
         store = self._store
-        named = await self._named_job()
-        if named is not None and not await self._is_void(named):
-            is_open = self._job_id is not None or not named.finished
+        named_job = await self._named_job()
+        if named_job is not None and not await self._is_void(named_job):
+            is_open = self._job_id is not None or not named_job.finished
             if is_open or not await store.has_record(self._id):
-                return named
+                return named_job
         self._job_id = None
         jobs = await store.jobs_of(self._id)
-        for job in [*jobs, *([named] if named else [])]:
+        for job in [*jobs, *([named_job] if named_job else [])]:
             if not await self._is_void(job):
                 return job
         return None
@@ -189,35 +189,35 @@ class Lookup:
             return (await self._store.message_in(job)).is_continuation
         return (records.state_in_output(job.output) or {}).get("state") == MOVED
 
-    async def _seen(self, job: JobView | None) -> ObservedState:
-        store, seen = self._store, ObservedState()
+    async def _state_of(self, job: JobView | None) -> ObservedState:
+        store, observed = self._store, ObservedState()
         if job is None:
-            return seen
+            return observed
         if job.name == STATE:
-            seen.take(await store.record_in(job))
-            return seen
-        seen.name, seen.queue, seen.worker = job.name, job.queue, job.worker_id
-        seen.finished_at = job.finished_at
+            observed.take(await store.record_in(job))
+            return observed
+        observed.name, observed.queue, observed.worker = job.name, job.queue, job.worker_id
+        observed.finished_at = job.finished_at
         if job.status == "completed":
-            await self._read_output(job, seen)
+            await self._read_output(job, observed)
         elif job.finished:
-            seen.take(await store.failure_of(job))
+            observed.take(await store.failure_of(job))
         elif (state := await self._live_state(job)) is not None:
-            seen.take(state)
-        return seen
+            observed.take(state)
+        return observed
 
-    async def _read_output(self, job: JobView, seen: ObservedState) -> None:
+    async def _read_output(self, job: JobView, observed: ObservedState) -> None:
         client = self._store.client
         if job.output is None:
             try:
                 await client.transport.require_shown(job.job_id)
             except AccessDenied as denied:
-                seen.denied = denied
+                observed.denied = denied
         output = await client.large_outputs.load(job.output)
         if (state := records.state_in_output(output)) is not None:
-            seen.take(state)
+            observed.take(state)
         else:
-            seen.state, seen.output = states.SUCCESS, decode(output)
+            observed.state, observed.output = states.SUCCESS, decode(output)
 
     async def _live_state(self, job: JobView) -> State | None:
         store, is_running = self._store, job.status == "running"
@@ -266,7 +266,7 @@ class Lookup:
         if job is None or (job.status == "running" and not terminate):
             return False
         if job.name == STATE:
-            return (await self._seen(job)).state in states.READY_STATES
+            return (await self._state_of(job)).state in states.READY_STATES
         if not job.finished:
             try:
                 await self._store.client.jobs.cancel(job.job_id)
@@ -275,11 +275,11 @@ class Lookup:
         return True
 
     def forget(self) -> None:
-        seen = self.now()
-        if seen.finished_at is not None or seen.state in states.READY_STATES:
-            store = Store(self._app, seen.queue)
+        observed = self.now()
+        if observed.finished_at is not None or observed.state in states.READY_STATES:
+            store = Store(self._app, observed.queue)
             store.run(store.write([self._id], {"state": states.PENDING}, key_days=1))
-            self._ended = self._job_id = None
+            self._final_state = self._job_id = None
 
 
 def wait_for_all(lookups: Sequence[Lookup], countdown: Countdown) -> None:
@@ -297,13 +297,15 @@ def wait_for_all(lookups: Sequence[Lookup], countdown: Countdown) -> None:
         waits = [asyncio.ensure_future(wait_for(lookup)) for lookup in lookups]
         try:
             for lookup, wait in zip(lookups, waits, strict=True):
-                lookup._ended = await wait
-                if lookup._ended is None or lookup._ended.state != states.SUCCESS:
+                lookup._final_state = await wait
+                if lookup._final_state is None or lookup._final_state.state != states.SUCCESS:
                     return
         finally:
             for wait in waits:
                 wait.cancel()
 
-    lookups = [lookup for lookup in lookups if lookup._ended is None and not ending(lookup._id)]
+    lookups = [
+        lookup for lookup in lookups if lookup._final_state is None and not ending(lookup._id)
+    ]
     if lookups:
         lookups[0]._store.run(follow(), on_loop=True)

@@ -87,15 +87,15 @@ def value_in(state: State) -> Any:
 
 
 def error_fields(error: BaseException) -> dict[str, Any]:
-    kind, args = type(error), []
+    error_class, args = type(error), []
     for each in error.args:
         try:
             args.append(encode(each))
         except (EncodeError, RecursionError):
             args.append(repr(each))
     fields: dict[str, Any] = {
-        "type": kind.__qualname__,
-        "module": stored_name(kind.__module__),
+        "type": error_class.__qualname__,
+        "module": stored_name(error_class.__module__),
         "args": args,
     }
     if isinstance(error, ChordError) and error.__cause__ is not None:
@@ -107,19 +107,23 @@ def error_from(fields: dict[str, Any]) -> BaseException:
     """Rebuilds an exception as Celery does, by calling its class with its `args`. No module is
     imported for this; an unknown class is replaced by a new one of the same name."""
     name, args = str(fields["type"]).rpartition(".")[2], decode(fields["args"])
-    kind: Any = sys.modules.get(current_name(fields.get("module") or "builtins"))
+    error_class: Any = sys.modules.get(current_name(fields.get("module") or "builtins"))
     for part in str(fields["type"]).split("."):
-        kind = getattr(kind, part, None)
-    if not (isinstance(kind, type) and issubclass(kind, Exception)):
-        kind = type(
+        error_class = getattr(error_class, part, None)
+    if not (isinstance(error_class, type) and issubclass(error_class, Exception)):
+        error_class = type(
             name, (Exception,), {"__module__": fields.get("module") or stored_name(__name__)}
         )
     try:
-        error: BaseException = kind(*args)
+        error: BaseException = error_class(*args)
     except Exception:  # The constructor takes other arguments than it keeps in `args`.
         text = f"{name}({', '.join(map(repr, args))})"
-        kind = type(name, (kind,), {"__module__": kind.__module__, "__str__": lambda self: text})
-        error = kind.__new__(kind)
+        error_class = type(
+            name,
+            (error_class,),
+            {"__module__": error_class.__module__, "__str__": lambda self: text},
+        )
+        error = error_class.__new__(error_class)
         error.args = tuple(args)
     if "cause" in fields:
         error.__cause__ = error_from(fields["cause"])
@@ -182,8 +186,10 @@ class Store:
             options["on_conflict"] = "replace"
         tags = [*map(ids.task_tag, task_ids)]
         requests = [
-            job_request(STATE, Message(kwargs=state), options | {"tags": tags[at : at + TAGS_MAX]})
-            for at in range(0, len(tags) or 1, TAGS_MAX)
+            job_request(
+                STATE, Message(kwargs=state), options | {"tags": tags[offset : offset + TAGS_MAX]}
+            )
+            for offset in range(0, len(tags) or 1, TAGS_MAX)
         ]
         handles = await self.client.submit_many(requests)
         for handle in handles:
@@ -295,12 +301,16 @@ class Store:
             logs = await self.client.jobs.logs(job.job_id)
         except AccessDenied:
             return None, ""
-        own = [each for each in logs if job.status != "failed" or each.attempt == job.attempt]
-        lines = re.findall(rf"^{LOG_PREFIX}(.*)$", "\n".join(each.text for each in own), re.M)
+        attempt_logs = [
+            each for each in logs if job.status != "failed" or each.attempt == job.attempt
+        ]
+        lines = re.findall(
+            rf"^{LOG_PREFIX}(.*)$", "\n".join(each.text for each in attempt_logs), re.M
+        )
         state = None
         with suppress(IndexError, msgspec.DecodeError):
             state = msgspec.json.decode(lines[-1], type=State)
-        return state, own[-1].text if own else ""
+        return state, attempt_logs[-1].text if attempt_logs else ""
 
     async def failure_of(self, job: JobView) -> State:
         """Returns the state of a job that has ended without completing."""
@@ -313,8 +323,8 @@ class Store:
             modules = re.findall(rf"^([\w.]+)\.{re.escape(name)}(?::|$)", log, re.M)[-1:]
             modules += self.app.modules_of(job.name)
             state = state_of(states.FAILURE, exception_of(name, job.error_message or "", modules))
-        _, begin, rest = log.rpartition("Traceback (most recent call last)")
-        return {**state, "traceback": begin + rest if begin else None}
+        _, marker, rest = log.rpartition("Traceback (most recent call last)")
+        return {**state, "traceback": marker + rest if marker else None}
 
 
 # -- update state ----------------------------------------------------------------------------------

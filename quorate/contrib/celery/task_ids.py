@@ -42,8 +42,8 @@ def job_id_in(task_id: str) -> str | None:
     """
     if task_id.isascii() and task_id.isdecimal():
         return task_id
-    found = _WITH_JOB_ID.fullmatch(task_id)
-    return None if found is None else str(int(found[1], 16))
+    match = _WITH_JOB_ID.fullmatch(task_id)
+    return None if match is None else str(int(match[1], 16))
 
 
 def task_tag(task_id: str) -> str:

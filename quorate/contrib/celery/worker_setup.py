@@ -51,7 +51,7 @@ class CeleryScheduler(FrameworkScheduler):
         for name, task in [*self.celery.tasks.items()]:
             if name not in self.celery_tasks:
                 self.app_module = self.app_module or place_of(self.celery)[0]
-                _add(self, task, self.app_module)
+                _register_task(self, task, self.app_module)
                 self.celery_tasks.add(name)
 
     def prepare_worker(self, flags: WorkerFlags) -> bool:
@@ -101,13 +101,13 @@ def equip(app: Celery, module: str) -> Scheduler:
 def place_of(app: Celery) -> tuple[str, str]:
     """Returns the module and the variable that hold the application, or empty strings."""
     for name, module in [*sys.modules.items()]:
-        for each, value in [*getattr(module, "__dict__", {}).items()]:
+        for attribute, value in [*getattr(module, "__dict__", {}).items()]:
             if value is app:
-                return name, each
+                return name, attribute
     return "", ""
 
 
-def _add(scheduler: Scheduler, task: Task, module: str) -> None:
+def _register_task(scheduler: Scheduler, task: Task, module: str) -> None:
     def run(message: Message) -> Any:
         if message.is_periodic and (context := current()).attempt == 1:
             task_id = ids.task_id_of(message, context.job_id)
@@ -115,17 +115,19 @@ def _add(scheduler: Scheduler, task: Task, module: str) -> None:
         return work(task, message)
 
     run.__module__, run.__doc__, run.__qualname__ = module, task.__doc__, task.name
-    is_late = task.is_acked_late
-    made = scheduler.task(
+    is_acked_late = task.is_acked_late
+    native_task = scheduler.task(
         task.name,
         **_options_of(task),
-        max_retries=LOSSES_MAX if is_late else 0,
+        max_retries=LOSSES_MAX if is_acked_late else 0,
         non_retryable=BaseException,  # Only `self.retry` causes a retry.
     )(run)
-    made.repeats = {"shutdown", *(["crash"] if task.survives_crashes else [])} if is_late else set()
-    made.fallback_timeout = made.options["timeout"]
+    native_task.repeats = (
+        {"shutdown", *(["crash"] if task.survives_crashes else [])} if is_acked_late else set()
+    )
+    native_task.fallback_timeout = native_task.options["timeout"]
     if task.throws:
-        logging.getLogger(f"quorate.task.{task.name}").addFilter(_Expected(task.throws))
+        logging.getLogger(f"quorate.task.{task.name}").addFilter(_ExpectedErrorFilter(task.throws))
 
 
 def _options_of(task: Task) -> dict[str, Any]:
@@ -154,7 +156,7 @@ def _add_revoked_task(scheduler: CeleryScheduler) -> None:
     scheduler.task(task_revoked_signal.NAME, queue=scheduler.celery.conf.task_default_queue)(run)
 
 
-def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) -> None:
+def _report_revocations(scheduler: CeleryScheduler, served_queues: list[str] | None) -> None:
     """Adds a follow-up job that sends `task_revoked` to each task, if that signal has receivers.
     The follow-up job goes to the task's own queue if this worker serves that queue, in any tenant.
     The cluster adds the prefix of the tenant whose job has ended."""
@@ -163,20 +165,24 @@ def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) ->
     for name in scheduler.celery_tasks - INTERNAL:
         options = scheduler.tasks[name].options
         queue = options["queue"]
-        if served and not any(queue in (each, each.partition(".")[2]) for each in served):
-            queue = served[0]
+        if served_queues and not any(
+            queue in (each, each.partition(".")[2]) for each in served_queues
+        ):
+            queue = served_queues[0]
         options["on_failure"] = job_request(task_revoked_signal.NAME, {}, {"queue": queue})
 
 
-class _Expected(logging.Filter):
+class _ExpectedErrorFilter(logging.Filter):
     """Logs the exceptions in a task's `throws` at level INFO, without a traceback."""
 
-    def __init__(self, kinds: Any) -> None:
+    def __init__(self, error_classes: Any) -> None:
         super().__init__()
-        self._kinds = tuple(kinds) if isinstance(kinds, (list, tuple)) else (kinds,)
+        self._error_classes = (
+            tuple(error_classes) if isinstance(error_classes, (list, tuple)) else (error_classes,)
+        )
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if record.exc_info and isinstance(record.exc_info[1], self._kinds):
+        if record.exc_info and isinstance(record.exc_info[1], self._error_classes):
             record.levelno, record.levelname = logging.INFO, "INFO"
             record.exc_info = record.exc_text = None
         return True
@@ -186,11 +192,11 @@ def defaults_of(app: Celery) -> WorkerDefaults:
     """Returns the defaults for a worker's flags. As in Celery, there is one process for each core,
     and running tasks may finish at shutdown."""
     conf, pool = app.conf, app.conf.worker_pool
-    count = concurrency_of(app)
+    concurrency = concurrency_of(app)
     has_processes = pool in (None, "prefork", "processes")
     return WorkerDefaults(
-        slots=None if has_processes else count,
-        processes=count if has_processes else None,
+        slots=None if has_processes else concurrency,
+        processes=concurrency if has_processes else None,
         process_jobs_max=conf.worker_max_tasks_per_child or 0,
         process_memory_max=(conf.worker_max_memory_per_child or 0) * 1024 or None,
         grace_seconds=WARM_SECONDS,
@@ -199,7 +205,7 @@ def defaults_of(app: Celery) -> WorkerDefaults:
 
 def queues_of(app: Celery) -> list[str]:
     """Returns the queues that Celery's worker serves without -Q."""
-    named = app.conf.task_queues
-    if not named:
+    task_queues = app.conf.task_queues
+    if not task_queues:
         return [app.conf.task_default_queue]
-    return [str(getattr(each, "name", each)) for each in named]
+    return [str(getattr(each, "name", each)) for each in task_queues]

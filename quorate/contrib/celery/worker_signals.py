@@ -70,11 +70,11 @@ class Lifecycle:
         app, worker = self._app, self._worker
         app.set_current()
         name = worker.hostname = node_name(flags.name)
-        count = flags.processes or flags.slots
-        options = {"hostname": name, "queues": flags.queues, "concurrency": count}
-        options["concurrency"] = count or app.conf.worker_concurrency
+        concurrency = flags.processes or flags.slots
+        options = {"hostname": name, "queues": flags.queues, "concurrency": concurrency}
+        options["concurrency"] = concurrency or app.conf.worker_concurrency
         signals.celeryd_init.send(name, instance=worker, conf=app.conf, options=options)
-        worker.concurrency = count or concurrency_of(app)
+        worker.concurrency = concurrency or concurrency_of(app)
         signals.worker_init.send(worker)
         set_up_logging()
         signals.celeryd_after_setup.send(name, instance=worker, conf=app.conf)
@@ -135,8 +135,8 @@ def concurrency_of(app: Celery) -> int:
 
 def node_name(name: str | None) -> str:
     """Returns `name@host`, completed as Celery completes the value of `-n`."""
-    first, _, host = (name or "").rpartition("@")
-    return f"{first or 'celery'}@{host or os.uname().nodename}"
+    prefix, _, host = (name or "").rpartition("@")
+    return f"{prefix or 'celery'}@{host or os.uname().nodename}"
 
 
 def set_up_logging() -> None:
@@ -150,12 +150,12 @@ def set_up_logging() -> None:
             if isinstance(response, Exception):
                 raise response
         return
-    tasks, handlers = logging.getLogger("celery.task"), [*root.handlers]
+    task_logger, handlers = logging.getLogger("celery.task"), [*root.handlers]
     signals.after_setup_logger.send(None, logger=root, **details)
     if signals.after_setup_task_logger.receivers:
         # Programs add one handler to both loggers, and expect each line once.
-        tasks.handlers, tasks.propagate = tasks.handlers or handlers, False
-        signals.after_setup_task_logger.send(None, logger=tasks, **details)
+        task_logger.handlers, task_logger.propagate = task_logger.handlers or handlers, False
+        signals.after_setup_task_logger.send(None, logger=task_logger, **details)
 
 
 def run_django_checks() -> None:

@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from .options import job_options
     from .worker_app import app
 
-_HOME = {"TaskBackend": "backend", "job_options": "options", "app": "worker_app"}
+_MODULE_BY_NAME = {"TaskBackend": "backend", "job_options": "options", "app": "worker_app"}
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOME:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module 'quorate.django' has no attribute {name!r}")
-    return getattr(importlib.import_module(f".{_HOME[name]}", __name__), name)
+    return getattr(importlib.import_module(f".{_MODULE_BY_NAME[name]}", __name__), name)
 
 
 __all__ = ["TaskBackend", "app", "job_options"]

@@ -48,10 +48,10 @@ class JobAdmin(admin.ModelAdmin):
         """Returns the list and detail URLs, under the names that the admin's index and log
         expect."""
 
-        admitted = self.admin_site.admin_view
+        admin_view = self.admin_site.admin_view
         return [
-            path("", admitted(self.changelist_view), name="quorate_job_changelist"),
-            path("<str:job_id>/change/", admitted(self.job_view), name="quorate_job_change"),
+            path("", admin_view(self.changelist_view), name="quorate_job_changelist"),
+            path("<str:job_id>/change/", admin_view(self.job_view), name="quorate_job_change"),
         ]
 
     # -- the list --------------------------------------------------------------------------------
@@ -65,29 +65,35 @@ class JobAdmin(admin.ModelAdmin):
         if request.method == "POST":
             self._act(request, request.POST.getlist("job"))
             return HttpResponseRedirect(request.get_full_path())
-        wanted = {name: request.GET.get(name) or None for name in FILTERS}
-        found: Page[JobView] = Page([], None)
+        filter_values = {name: request.GET.get(name) or None for name in FILTERS}
+        page: Page[JobView] = Page([], None)
         queues: Sequence[str] = ()
         try:
-            found, queues = self._ask(request, partial(_page, wanted, request.GET.get("cursor")))
+            page, queues = self._ask(
+                request, partial(_fetch_page, filter_values, request.GET.get("cursor"))
+            )
         except (QuorateError, ValueError) as error:
             self._show_error(request, error)
-        names = {*loaded(), *(job.name for job in found.items)}
+        names = {*loaded(), *(job.name for job in page.items)}
         choices = {
             "status": get_args(Status),
-            "queue": sorted({*queues, *filter(None, [wanted["queue"]])}),
-            "name": sorted({*names, *filter(None, [wanted["name"]])}),
+            "queue": sorted({*queues, *filter(None, [filter_values["queue"]])}),
+            "name": sorted({*names, *filter(None, [filter_values["name"]])}),
         }
-        filters = [("task" if n == "name" else n, _links(request, n, choices[n])) for n in FILTERS]
+        filters = [
+            ("task" if n == "name" else n, _filter_choices(request, n, choices[n])) for n in FILTERS
+        ]
         if len(clusters()) > 1:
-            filters.append(("backend", _links(request, "backend", list(clusters()), is_any=False)))
+            filters.append(
+                ("backend", _filter_choices(request, "backend", list(clusters()), is_any=False))
+            )
         context = {
             "title": "Jobs",
-            "jobs": found.items,
+            "jobs": page.items,
             "filters": filters,
-            "next": found.next_cursor and _query(request, cursor=found.next_cursor),
+            "next": page.next_cursor and _query_string(request, cursor=page.next_cursor),
             "is_first": "cursor" not in request.GET,
-            "first": _query(request, cursor=None),
+            "first": _query_string(request, cursor=None),
             "is_inside": VERSION >= (6, 0),  # Django 6.0 moved the filters in the page.
         }
         return self._answer(request, "list", context, extra_context)
@@ -102,7 +108,7 @@ class JobAdmin(admin.ModelAdmin):
             self._act(request, [job_id])
             return HttpResponseRedirect(request.get_full_path())
         try:
-            details = self._ask(request, partial(_details, job_id))
+            details = self._ask(request, partial(_fetch_details, job_id))
         except (QuorateError, ValueError) as error:
             self._show_error(request, error)
             if isinstance(error, NotFound):
@@ -114,11 +120,13 @@ class JobAdmin(admin.ModelAdmin):
 
     # -- what both need --------------------------------------------------------------------------
 
-    def _ask(self, request: HttpRequest, ask: Callable[[Client], Any]) -> Any:
-        known = clusters()
-        scheduler = known.get(request.GET.get("backend", "")) or next(iter(known.values()))
+    def _ask(self, request: HttpRequest, call: Callable[[Client], Any]) -> Any:
+        schedulers = clusters()
+        scheduler = schedulers.get(request.GET.get("backend", "")) or next(
+            iter(schedulers.values())
+        )
         client, thread = scheduler.sync_parts()
-        return thread.call(ask(client))
+        return thread.call(call(client))
 
     def _show_error(self, request: HttpRequest, error: Exception) -> None:
         messages.error(request, f"The request to Quorate failed: {error}")
@@ -131,17 +139,19 @@ class JobAdmin(admin.ModelAdmin):
         if action not in ACTIONS or not ids:
             messages.warning(request, "Select at least one job and an action.")
             return
-        done, act = ACTIONS[action]
+        past_tense, apply_action = ACTIONS[action]
         try:
-            results: Sequence[ItemResult] = self._ask(request, lambda client: act(client, ids))
+            results: Sequence[ItemResult] = self._ask(
+                request, lambda client: apply_action(client, ids)
+            )
         except (QuorateError, ValueError) as error:
             self._show_error(request, error)
             return
         changed = [each for each in results if each.ok]
         for each in changed:
-            self.log_change(request, Job(id=each.id), done.capitalize())
+            self.log_change(request, Job(id=each.id), past_tense.capitalize())
         if changed:
-            messages.success(request, f"{len(changed)} {done}.")
+            messages.success(request, f"{len(changed)} {past_tense}.")
         refused = [each for each in results if not each.ok]
         for each in refused[:REFUSALS_SHOWN_MAX]:
             messages.warning(request, f"Job {each.id} was not changed: {each.detail or each.code}")
@@ -157,7 +167,7 @@ class JobAdmin(admin.ModelAdmin):
             **self.admin_site.each_context(request),
             "opts": self.opts,
             "may_change": self.has_change_permission(request),
-            "backend": _query(request, **dict.fromkeys((*FILTERS, "cursor"))),
+            "backend": _query_string(request, **dict.fromkeys((*FILTERS, "cursor"))),
         }
         for each in contexts:
             context |= each or {}
@@ -165,58 +175,58 @@ class JobAdmin(admin.ModelAdmin):
         return TemplateResponse(request, f"admin/quorate/job/{name}.html", context)
 
 
-async def _page(
-    wanted: Mapping[str, str | None], cursor: str | None, client: Client
+async def _fetch_page(
+    filter_values: Mapping[str, str | None], cursor: str | None, client: Client
 ) -> tuple[Page[JobView], list[str]]:
-    found = await client.jobs.list(
-        status=wanted["status"],
-        queue=wanted["queue"],
-        name=wanted["name"],
+    page = await client.jobs.list(
+        status=filter_values["status"],
+        queue=filter_values["queue"],
+        name=filter_values["name"],
         cursor=cursor,
         limit=PAGE_JOBS,
     )
-    return found, [queue.name for queue in await client.queues.list()]
+    return page, [queue.name for queue in await client.queues.list()]
 
 
-async def _details(job_id: str, client: Client) -> dict[str, Any]:
+async def _fetch_details(job_id: str, client: Client) -> dict[str, Any]:
     job = await client.jobs.get(job_id)
-    found = {
+    details = {
         "job": job,
-        "payload": _text(job.payload),
-        "output": _text(job.output),
+        "payload": _json_text(job.payload),
+        "output": _json_text(job.output),
         "may_act": not job.finished or job.status == "failed",
         "timeline": await client.jobs.timeline(job_id),
         "why": "" if job.finished else (await client.jobs.why(job_id)).explanation,
     }
     try:
-        return {**found, "logs": await client.jobs.logs(job_id)}
+        return {**details, "logs": await client.jobs.logs(job_id)}
     except AccessDenied:  # The API key may not see logs.
-        return found
+        return details
 
 
-def _text(value: Any) -> str:
+def _json_text(value: Any) -> str:
     return "" if value is None else json.dumps(value, indent=2, ensure_ascii=False)
 
 
-def _query(request: HttpRequest, **changes: str | None) -> str:
+def _query_string(request: HttpRequest, **changes: str | None) -> str:
     """Returns this page's query string with changed parameters. None removes a parameter."""
-    kept = {**request.GET.dict(), **changes}
-    return "?" + urlencode({name: value for name, value in kept.items() if value})
+    params = {**request.GET.dict(), **changes}
+    return "?" + urlencode({name: value for name, value in params.items() if value})
 
 
-def _links(
+def _filter_choices(
     request: HttpRequest, name: str, values: Sequence[str], *, is_any: bool = True
 ) -> list[dict[str, Any]]:
     """Returns the choices of a filter, in the format of the admin's filter template."""
-    chosen = request.GET.get(name) or ("" if is_any else values[0])
-    shown = [*([("", "All")] if is_any else []), *((value, value) for value in values)]
+    selected = request.GET.get(name) or ("" if is_any else values[0])
+    choices = [*([("", "All")] if is_any else []), *((value, value) for value in values)]
     return [
         {
-            "selected": value == chosen,
-            "query_string": _query(request, **{name: value, "cursor": None}),
+            "selected": value == selected,
+            "query_string": _query_string(request, **{name: value, "cursor": None}),
             "display": text,
         }
-        for value, text in shown
+        for value, text in choices
     ]
 
 

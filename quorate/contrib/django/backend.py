@@ -86,22 +86,22 @@ class TaskBackend(BaseTaskBackend):
             run_after=task.run_after,
             backend=self.alias,
         )
-        enqueued = result(task, self.alias, "", call)
+        task_result = result(task, self.alias, "", call)
         # Django has normalised them to JSON types.
-        call.args, call.kwargs = enqueued.args, enqueued.kwargs
-        waits_for = open_transactions() if self.settings.enqueue_on_commit else []
-        if self.settings.outbox or waits_for:
+        call.args, call.kwargs = task_result.args, task_result.kwargs
+        open_aliases = open_transactions() if self.settings.enqueue_on_commit else []
+        if self.settings.outbox or open_aliases:
             call.id = new_id(task.module_path)
-            object.__setattr__(enqueued, "id", call.id)
-        submit = partial(self._submit, enqueued, call)
-        if waits_for and not self.settings.outbox:
-            after_commit(waits_for, submit)
+            object.__setattr__(task_result, "id", call.id)
+        submit = partial(self._submit, task_result, call)
+        if open_aliases and not self.settings.outbox:
+            after_commit(open_aliases, submit)
         else:
             submit()
-        return enqueued
+        return task_result
 
-    def _submit(self, enqueued: Any, call: Call) -> None:
-        task = enqueued.task
+    def _submit(self, task_result: Any, call: Call) -> None:
+        task = task_result.task
         options = dict(self._options(task, call))
         if call.id is not None:
             options |= {"key": call.id, "key_ttl": self.settings.result_ttl}
@@ -109,16 +109,16 @@ class TaskBackend(BaseTaskBackend):
             options["outbox"] = self.settings.outbox
         handle = self.scheduler.submit_sync(task.module_path, call, **options)
         if call.id is None:
-            object.__setattr__(enqueued, "id", handle.id)
-        signal("task_enqueued").send(type(self), task_result=enqueued)
+            object.__setattr__(task_result, "id", handle.id)
+        signal("task_enqueued").send(type(self), task_result=task_result)
 
     def _options(self, task: Any, call: Call) -> Mapping[str, Any]:
         declared = {k: v for k, v in options_of(task.func).items() if k not in FOR_WORKERS}
         options = {**self.settings.job, **declared}
         values = [*(options.get("keys") or {}).values(), *(options.get("costs") or {}).values()]
         if any(map(callable, values)):
-            given = [None, *call.args] if task.takes_context else call.args
-            bound = signature_of(task.func).bind(*given, **call.kwargs)
+            args = [None, *call.args] if task.takes_context else call.args
+            bound = signature_of(task.func).bind(*args, **call.kwargs)
             options = compute_keys(options, bound.arguments, task.module_path)
         options["queue"] = task.queue_name
         if task.priority:  # Otherwise the task's declared priority applies.
@@ -139,13 +139,13 @@ class TaskBackend(BaseTaskBackend):
         try:
             view = self._find(result_id)
         except Unavailable:  # A job that is still in the outbox can be found anyway.
-            written = outbox and written_result(outbox, result_id, self.alias)
-            if not written:
+            outbox_result = outbox and written_result(outbox, result_id, self.alias)
+            if not outbox_result:
                 raise
-            return written
+            return outbox_result
         if view is None and outbox is not None:
-            if (written := written_result(outbox, result_id, self.alias)) is not None:
-                return written
+            if (outbox_result := written_result(outbox, result_id, self.alias)) is not None:
+                return outbox_result
             view = self._find(result_id)  # It may have been relayed meanwhile.
         task = None if view is None else find_task(view.name)
         if view is None or task is None:
@@ -155,8 +155,8 @@ class TaskBackend(BaseTaskBackend):
 
     async def aget_result(self, result_id: str) -> Any:
         """Returns the same as `get_result`, for async code."""
-        asks_database = self.settings.outbox is not None
-        return await sync_to_async(self.get_result, thread_sensitive=asks_database)(result_id)
+        uses_database = self.settings.outbox is not None
+        return await sync_to_async(self.get_result, thread_sensitive=uses_database)(result_id)
 
     def _find(self, result_id: str) -> JobView | None:
         """Returns the job with this result id, or None if the cluster does not have it."""
@@ -175,15 +175,15 @@ class TaskBackend(BaseTaskBackend):
         from django.apps import apps
         from django.conf import settings
 
-        alias, where = self.settings.outbox, f"TASKS[{self.alias!r}]['OPTIONS']['outbox']"
+        alias, setting = self.settings.outbox, f"TASKS[{self.alias!r}]['OPTIONS']['outbox']"
         if alias is None:
             return []
         if alias not in settings.DATABASES:
-            known = ", ".join(settings.DATABASES)
+            defined_aliases = ", ".join(settings.DATABASES)
             return [
                 checks.Error(
-                    f"{where}: no database {alias!r} is defined in DATABASES",
-                    f"Use one of the defined databases: {known}.",
+                    f"{setting}: no database {alias!r} is defined in DATABASES",
+                    f"Use one of the defined databases: {defined_aliases}.",
                     id="quorate.E001",
                 )
             ]
@@ -191,7 +191,7 @@ class TaskBackend(BaseTaskBackend):
             hint = "Add 'quorate.django' to INSTALLED_APPS; its migration creates the table."
             return [
                 checks.Error(
-                    f"{where} needs an outbox table in the database {alias!r}.",
+                    f"{setting} needs an outbox table in the database {alias!r}.",
                     hint,
                     id="quorate.E002",
                 )
@@ -209,23 +209,27 @@ def open_transactions() -> list[str]:
     Transactions that Django's `TestCase` opened are ignored. If there are no other transactions,
     the result has one of the test's databases, preferably the default database.
     """
-    open_ones = [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
-    own = [
+    in_transaction = [
+        each for each in connections.all(initialized_only=True) if each.in_atomic_block
+    ]
+    app_aliases = [
         each.alias
-        for each in open_ones
+        for each in in_transaction
         if any(not getattr(block, "_from_testcase", False) for block in each.atomic_blocks)
     ]
-    of_tests = sorted((each.alias for each in open_ones), key=lambda name: name != DEFAULT_DB_ALIAS)
-    return own or of_tests[:1]
+    test_aliases = sorted(
+        (each.alias for each in in_transaction), key=lambda name: name != DEFAULT_DB_ALIAS
+    )
+    return app_aliases or test_aliases[:1]
 
 
 def after_commit(aliases: list[str], do: Callable[[], None]) -> None:
     """Calls `do` once all these databases have committed, and never if one rolls back."""
-    left = set(aliases)
+    uncommitted = set(aliases)
 
     def committed(alias: str) -> None:
-        left.discard(alias)
-        if not left:
+        uncommitted.discard(alias)
+        if not uncommitted:
             do()
 
     for alias in aliases:
@@ -255,19 +259,19 @@ def database_of(alias: str) -> Database:
         raise ValueError(
             f"the database {alias} uses {vendor}, but the outbox supports only {', '.join(KINDS)}"
         )
-    dialect, prepared = KINDS[vendor]
+    dialect, prepare_connection = KINDS[vendor]
 
     def connect() -> Any:
-        ours = connections.create_connection(alias)
+        wrapper = connections.create_connection(alias)
         # The relay keeps its connection for ever, so it must not take one from the project's pool.
-        options = {**ours.settings_dict["OPTIONS"]}
+        options = {**wrapper.settings_dict["OPTIONS"]}
         options.pop("pool", None)
         if dialect is POSTGRESQL:
             options.setdefault("connect_timeout", CONNECT_SECONDS)
         elif dialect is MYSQL:
             options.update(mysql_timeouts())
-        ours.settings_dict = {**ours.settings_dict, "OPTIONS": options}
-        return prepared(ours.get_new_connection(ours.get_connection_params()))
+        wrapper.settings_dict = {**wrapper.settings_dict, "OPTIONS": options}
+        return prepare_connection(wrapper.get_new_connection(wrapper.get_connection_params()))
 
     role = connections[alias].settings_dict["OPTIONS"].get("assume_role")
     return Database(dialect, connect, alias, role or "")
@@ -296,15 +300,15 @@ def written_result(alias: str, result_id: str, backend: str) -> Any:
     if row is None:
         return None
     job, batch, error = row
-    written = msgspec.json.decode(job, type=Written)
-    call, task = written.payload, find_task(written.name)
+    outbox_job = msgspec.json.decode(job, type=Written)
+    call, task = outbox_job.payload, find_task(outbox_job.name)
     if task is None or call.backend != backend:
         return None
-    known = {}
+    result_fields = {}
     if batch.startswith(REFUSED):
         task_error = TaskError(
             exception_class_path="quorate.errors.ValidationError", traceback=error
         )
-        known = {"status": TaskResultStatus.FAILED, "errors": [task_error]}
-    task = as_called(task, call, written.queue, backend)
-    return result(task, backend, result_id, call, **known)
+        result_fields = {"status": TaskResultStatus.FAILED, "errors": [task_error]}
+    task = as_called(task, call, outbox_job.queue, backend)
+    return result(task, backend, result_id, call, **result_fields)

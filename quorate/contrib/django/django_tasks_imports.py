@@ -10,7 +10,7 @@ from typing import Any
 PACKAGE = next((name for name in ("django.tasks", "django_tasks") if find_spec(name)), "")
 
 
-class _Blank(type):
+class _PlaceholderMeta(type):
     """The metaclass of the placeholder `Nothing`. Reading an unknown attribute returns the class
     itself, because other modules read members of the names that the placeholder stands for.
     """
@@ -21,7 +21,7 @@ class _Blank(type):
         return cls
 
 
-class Nothing(Exception, metaclass=_Blank):
+class Nothing(Exception, metaclass=_PlaceholderMeta):
     """The placeholder for every name if neither package is installed. A project may use only Celery
     or Quorate tasks."""
 
@@ -31,28 +31,28 @@ class Nothing(Exception, metaclass=_Blank):
         return []
 
 
-def _of(module: str, *names: str) -> Any:
+def _import_name(module: str, *names: str) -> Any:
     """Returns the first of `names` that the module has, or the placeholder."""
     if not PACKAGE:
         return Nothing
-    found = import_module(f"{PACKAGE}.{module}" if module else PACKAGE)
-    return next(getattr(found, name) for name in names if hasattr(found, name))
+    imported_module = import_module(f"{PACKAGE}.{module}" if module else PACKAGE)
+    return next(getattr(imported_module, name) for name in names if hasattr(imported_module, name))
 
 
-task_backends = _of("", "task_backends")
-BaseTaskBackend: Any = _of("backends.base", "BaseTaskBackend")
-Task = _of("base", "Task")
-TaskContext = _of("base", "TaskContext")
-TaskError = _of("base", "TaskError")
-TaskResult = _of("base", "TaskResult")
-TaskResultStatus = _of("base", "TaskResultStatus")
-InvalidTask = _of("exceptions", "InvalidTask", "InvalidTaskError")
-InvalidTaskBackend = _of("exceptions", "InvalidTaskBackend", "InvalidTaskBackendError")
-TaskResultDoesNotExist = _of("exceptions", "TaskResultDoesNotExist")
+task_backends = _import_name("", "task_backends")
+BaseTaskBackend: Any = _import_name("backends.base", "BaseTaskBackend")
+Task = _import_name("base", "Task")
+TaskContext = _import_name("base", "TaskContext")
+TaskError = _import_name("base", "TaskError")
+TaskResult = _import_name("base", "TaskResult")
+TaskResultStatus = _import_name("base", "TaskResultStatus")
+InvalidTask = _import_name("exceptions", "InvalidTask", "InvalidTaskError")
+InvalidTaskBackend = _import_name("exceptions", "InvalidTaskBackend", "InvalidTaskBackendError")
+TaskResultDoesNotExist = _import_name("exceptions", "TaskResultDoesNotExist")
 normalize_json = (
     import_module("django.utils.json").normalize_json
     if PACKAGE == "django.tasks"
-    else _of("utils", "normalize_json")
+    else _import_name("utils", "normalize_json")
 )
 
 
@@ -60,4 +60,4 @@ def signal(name: str) -> Any:
     """Returns the signal `task_enqueued`, `task_started` or `task_finished`. The `signals` module
     is imported late, because it depends on the other modules of the tasks API.
     """
-    return _of("signals", name)
+    return _import_name("signals", name)

@@ -65,7 +65,7 @@ async def result_of(client: Client, view: JobView, task: Any, backend: str) -> A
     if view.attempt > 1 or view.status not in STATUSES:
         events = await client.jobs.timeline(view.id)
     starts = [event for event in events if event.event == "started"]
-    found = result(
+    task_result = result(
         as_called(task, call, view.queue, backend),
         backend,
         call.id or view.id,
@@ -81,8 +81,8 @@ async def result_of(client: Client, view: JobView, task: Any, backend: str) -> A
     )
     if view.status == "completed":
         output = await client.large_outputs.load(view.output, is_needed=True)
-        object.__setattr__(found, "_return_value", output)
-    return found
+        object.__setattr__(task_result, "_return_value", output)
+    return task_result
 
 
 async def _errors(client: Client, view: JobView, events: Sequence[TimelineEvent]) -> list[Any]:
@@ -107,9 +107,9 @@ def _error(detail: str, log: str) -> Any:
     """
     name, _, message = detail.partition(": ")
     path = f"builtins.{name}" if hasattr(builtins, name) else "quorate.errors.JobFailed"
-    found = re.findall(rf"^((?:\w+\.)*{re.escape(name)})(?::|$)", log, re.MULTILINE)
-    if found and "." in found[-1]:
-        path = found[-1]
+    class_paths = re.findall(rf"^((?:\w+\.)*{re.escape(name)})(?::|$)", log, re.MULTILINE)
+    if class_paths and "." in class_paths[-1]:
+        path = class_paths[-1]
     elif name == "timeout":
         path = "builtins.TimeoutError"
     return TaskError(exception_class_path=path, traceback=_traceback(log) or f"{name}: {message}\n")
@@ -117,7 +117,7 @@ def _error(detail: str, log: str) -> Any:
 
 def _traceback(log: str) -> str:
     """Returns the last traceback in a log, including its chained exceptions."""
-    starts = [found.start() for found in TRACEBACK.finditer(log)]
+    starts = [match.start() for match in TRACEBACK.finditer(log)]
     if not starts:
         return ""
     first = starts.pop()

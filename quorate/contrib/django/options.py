@@ -51,25 +51,27 @@ class Options(Struct, frozen=True):
 
 def read_options(given: Mapping[str, Any]) -> Options:
     """Parses `OPTIONS`. Raises TypeError, ValueError or TaskDefinitionError if they are invalid."""
-    own = {name: value for name, value in given.items() if name in Options.__struct_fields__}
-    rest = {name: value for name, value in given.items() if name not in own}
-    if "job" in own:
+    backend_options = {
+        name: value for name, value in given.items() if name in Options.__struct_fields__
+    }
+    job_defaults = {name: value for name, value in given.items() if name not in backend_options}
+    if "job" in backend_options:
         raise ValueError(
             "OPTIONS in Django's TASKS setting has no entry 'job': put job options such as "
             "max_retries directly in OPTIONS"
         )
-    _require_known(rest, {*Options.__struct_fields__} - {"job"})
-    check_task("any", rest)
-    return Options(**own, job={"max_retries": 0, **rest})
+    _require_known(job_defaults, {*Options.__struct_fields__} - {"job"})
+    check_task("any", job_defaults)
+    return Options(**backend_options, job={"max_retries": 0, **job_defaults})
 
 
-def _require_known(options: Mapping[str, Any], others: AbstractSet[str]) -> None:
+def _require_known(options: Mapping[str, Any], extra_names: AbstractSet[str]) -> None:
     for name in options:
         if name in SET_BY_DJANGO:
             raise ValueError(f"set the option {name} with Django's {SET_BY_DJANGO[name]}= instead")
-        if name not in JOB_OPTIONS | others:
-            known = ", ".join(sorted(JOB_OPTIONS | others))
-            raise ValueError(f"unknown option {name!r}; the options are {known}")
+        if name not in JOB_OPTIONS | extra_names:
+            valid_names = ", ".join(sorted(JOB_OPTIONS | extra_names))
+            raise ValueError(f"unknown option {name!r}; the options are {valid_names}")
 
 
 def options_of(function: Callable[..., Any]) -> Mapping[str, Any]:

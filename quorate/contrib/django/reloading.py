@@ -22,19 +22,19 @@ def run_reloaded(folder: Path) -> int:
 
 async def _run(command: list[str], folder: Path) -> int:
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        loop.add_signal_handler(number, stop.set)
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        loop.add_signal_handler(signum, stop.set)
     sources = SourceWatcher(folder)
     while True:
         child = await asyncio.create_subprocess_exec(*command)
-        changed = await _changed(sources, stop, child)
-        await stop_processes([child], END_SECONDS if changed is None else STOP_SECONDS)
-        if changed is None:
+        changed_path = await _wait_for_change(sources, stop, child)
+        await stop_processes([child], END_SECONDS if changed_path is None else STOP_SECONDS)
+        if changed_path is None:
             return 0
-        print(f"{changed} has changed: restarting the worker", file=sys.stderr, flush=True)
+        print(f"{changed_path} has changed: restarting the worker", file=sys.stderr, flush=True)
 
 
-async def _changed(
+async def _wait_for_change(
     sources: SourceWatcher, stop: asyncio.Event, child: asyncio.subprocess.Process
 ) -> str | None:
     """Waits for a source file to change and returns its path, or None after a stop signal."""
@@ -44,8 +44,8 @@ async def _changed(
             async with asyncio.timeout(POLL_SECONDS):
                 await stop.wait()
             return None
-        if changed := await asyncio.to_thread(sources.changed):
-            return changed
+        if changed_path := await asyncio.to_thread(sources.changed):
+            return changed_path
         if child.returncode is not None and not has_ended:
             has_ended = True
             message = f"the worker has ended with exit code {child.returncode}"

@@ -16,17 +16,17 @@ def scheduler_for(options: Options) -> Scheduler:
     """Returns the shared Scheduler for these options. It connects on first use."""
     nodes = options.nodes
     names = tuple(nodes) if isinstance(nodes, (list, tuple)) else nodes
-    asked = (names, options.key, options.retry_seconds, options.large_outputs)
+    cache_key = (names, options.key, options.retry_seconds, options.large_outputs)
     with _lock:
-        found = _schedulers.get(asked)
-        if found is None:
-            found = _schedulers[asked] = Scheduler(
+        scheduler = _schedulers.get(cache_key)
+        if scheduler is None:
+            scheduler = _schedulers[cache_key] = Scheduler(
                 nodes,
                 key=options.key,
                 retry_seconds=options.retry_seconds,
                 large_outputs=options.large_outputs,
             )
-        return found
+        return scheduler
 
 
 def clusters() -> dict[str, Scheduler]:
@@ -36,10 +36,10 @@ def clusters() -> dict[str, Scheduler]:
     from .backend import TaskBackend
     from .django_tasks_imports import task_backends
 
-    found = {
+    schedulers = {
         each.alias: each.scheduler for each in task_backends.all() if isinstance(each, TaskBackend)
     }
-    return found or {"": scheduler_for(Options())}
+    return schedulers or {"": scheduler_for(Options())}
 
 
 def use_nodes(nodes: str | Sequence[str]) -> None:

@@ -50,8 +50,12 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
         return value
 
     async def run_async(call: Call = WITHOUT_ARGUMENTS, *, ctx: Context) -> Any:
-        parts = (task, call, ctx, non_retryable)
-        attempt = await asyncio.to_thread(Attempt, *parts) if ctx.attempt > 1 else Attempt(*parts)
+        attempt_args = (task, call, ctx, non_retryable)
+        attempt = (
+            await asyncio.to_thread(Attempt, *attempt_args)
+            if ctx.attempt > 1
+            else Attempt(*attempt_args)
+        )
         # Signal receivers may use the database.
         await sync_to_async(attempt.send_signal)("task_started")
         try:
@@ -63,11 +67,11 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
         await sync_to_async(attempt.has_returned)(value)
         return value
 
-    made: Callable[..., Any] = run_async if inspect.iscoroutinefunction(task.func) else run
-    made.__module__ = f"{__package__}.worker_app"
-    made.__name__ = made.__qualname__ = task.module_path
-    made.__doc__ = task.func.__doc__
-    return made
+    wrapper: Callable[..., Any] = run_async if inspect.iscoroutinefunction(task.func) else run
+    wrapper.__module__ = f"{__package__}.worker_app"
+    wrapper.__name__ = wrapper.__qualname__ = task.module_path
+    wrapper.__doc__ = task.func.__doc__
+    return wrapper
 
 
 class Attempt:
@@ -84,8 +88,8 @@ class Attempt:
         self.arguments = list(self.result.args)
         if task.takes_context:
             self.arguments.insert(0, TaskContext(task_result=self.result))
-        self._final: tuple[type[BaseException], ...] = (NonRetryable, *non_retryable)
-        self._is_last = ctx.failures >= ctx.max_retries
+        self._non_retryable: tuple[type[BaseException], ...] = (NonRetryable, *non_retryable)
+        self._is_last_attempt = ctx.failures >= ctx.max_retries
 
     def send_signal(self, name: str) -> None:
         """Sends a Django signal. A receiver's exception is logged, and does not fail the job."""
@@ -102,14 +106,14 @@ class Attempt:
         will be retried, is not final."""
         if not isinstance(error, (Exception, SystemExit)) or isinstance(error, RetryLater):
             return False
-        kind = type(error)
-        path = f"{stored_name(kind.__module__)}.{kind.__qualname__}"
+        error_class = type(error)
+        path = f"{stored_name(error_class.__module__)}.{error_class.__qualname__}"
         task_error = TaskError(exception_class_path=path, traceback=short_traceback(error) + "\n")
         self.result.errors.append(task_error)
-        is_over = self._is_last or isinstance(error, self._final)
-        if is_over:
+        is_final = self._is_last_attempt or isinstance(error, self._non_retryable)
+        if is_final:
             self._end(TaskResultStatus.FAILED)
-        return is_over
+        return is_final
 
     def _end(self, status: Any) -> None:
         object.__setattr__(self.result, "status", status)
@@ -129,7 +133,7 @@ def _result(task: Any, call: Call, ctx: Context) -> Any:
                 error,
             )
     now = timezone.now()
-    earlier = ctx.attempt - 1 if ctx.attempt <= ATTEMPTS_SKIPPED_MIN else ctx.failures
+    earlier_attempts = ctx.attempt - 1 if ctx.attempt <= ATTEMPTS_SKIPPED_MIN else ctx.failures
     return result(
         as_called(task, call, ctx.queue, call.backend),
         call.backend,
@@ -138,5 +142,5 @@ def _result(task: Any, call: Call, ctx: Context) -> Any:
         status=TaskResultStatus.RUNNING,
         started_at=now,
         last_attempted_at=now,
-        worker_ids=[""] * earlier + [ctx.worker_id],
+        worker_ids=[""] * earlier_attempts + [ctx.worker_id],
     )

@@ -65,10 +65,10 @@ def new_id(name: str) -> str:
 
 def name_in(result_id: str) -> str | None:
     """Returns the name of the task in a result id, or None if this project has no such task."""
-    wanted = result_id[:HASH_DIGITS]
-    for known in (loaded, _importable):
-        for name in known():
-            if _hash_of(name) == wanted:
+    name_hash = result_id[:HASH_DIGITS]
+    for list_tasks in (loaded, _importable_tasks):
+        for name in list_tasks():
+            if _hash_of(name) == name_hash:
                 return name
     return None
 
@@ -86,7 +86,7 @@ def find_task(name: str) -> Any:
     found: Any = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
     if issubclass(type(found), Task) and found.module_path == name:
         return found
-    return _importable().get(name)
+    return _importable_tasks().get(name)
 
 
 def as_called(task: Any, call: Call, queue: str, backend: str) -> Any:
@@ -108,19 +108,19 @@ def tasks() -> dict[str, Any]:
     """Imports all tasks of the project, and returns them by dotted path. Import errors
     propagate."""
     import_tasks()
-    _loaded.cache_clear()  # It may have been filled in the middle of an import.
+    _loaded_tasks.cache_clear()  # It may have been filled in the middle of an import.
     return loaded()
 
 
 def loaded() -> dict[str, Any]:
     """Returns the tasks in the modules that this process has already imported."""
-    return _loaded(len(sys.modules))
+    return _loaded_tasks(len(sys.modules))
 
 
 @lru_cache(maxsize=1)
-def _loaded(modules: int) -> dict[str, Any]:
+def _loaded_tasks(module_count: int) -> dict[str, Any]:
     """Returns the tasks in the imported modules, by dotted path. A task counts only in the module
-    that defines it. `modules` is only the cache key.
+    that defines it. `module_count` is only the cache key.
     """
     return {
         value.module_path: value
@@ -131,7 +131,7 @@ def _loaded(modules: int) -> dict[str, Any]:
     }
 
 
-def _importable() -> dict[str, Any]:
+def _importable_tasks() -> dict[str, Any]:
     """Returns the tasks that can be imported. A web process must keep working even if a module
     imports only on workers."""
     _import_once()
@@ -152,11 +152,11 @@ def import_tasks() -> None:
     """Imports each installed app's `tasks` module, and its other modules that declare tasks.
     Workers must also know the tasks of a module that only a view imports."""
     autodiscover_modules("tasks")
-    for name in sorted(_declaring()):
+    for name in sorted(_task_modules()):
         import_module(name)
 
 
-def _declaring() -> Iterator[str]:
+def _task_modules() -> Iterator[str]:
     for app in apps.get_app_configs():
         if app.name.partition(".")[0] in ("django", "django_tasks", "quorate"):
             continue

@@ -65,29 +65,33 @@ class Project(FrameworkScheduler):
             raise TaskDefinitionError(
                 "Django is not set up: name the project, as in DJANGO_SETTINGS_MODULE=shop.settings"
             )
-        found = tasks()
+        django_tasks = tasks()
         self.members = list(_schedulers())
         backend = self._backend()
-        first = backend.scheduler if backend is not None else (*self.members, Scheduler())[0]
-        super().__init__(**self.connection_options(first))
+        connection_source = (
+            backend.scheduler if backend is not None else (*self.members, Scheduler())[0]
+        )
+        super().__init__(**self.connection_options(connection_source))
         self.hooks = _Hooks(self, self.members)
         # Jobs may go to every queue that the settings name, whatever the task says.
         self.queues = {queue for each in _backends().values() for queue in each.queues}
         for member in self.members:
-            self._gather(member)
-        for name, task in found.items():
+            self._merge(member)
+        for name, task in django_tasks.items():
             self._add(name, task)
 
     def _backend(self) -> TaskBackend | None:
         """Returns the backend that was named, or else `default`, or else the first one."""
-        known = _backends()
-        wanted = os.environ.get(BACKEND_VARIABLE, "")
-        if wanted and wanted not in known:
-            there = ", ".join(known) or "none"
-            raise TaskDefinitionError(f"TASKS has no Quorate backend {wanted!r}: there are {there}")
-        return known.get(wanted or "default") or next(iter(known.values()), None)
+        backends = _backends()
+        alias = os.environ.get(BACKEND_VARIABLE, "")
+        if alias and alias not in backends:
+            available = ", ".join(backends) or "none"
+            raise TaskDefinitionError(
+                f"TASKS has no Quorate backend {alias!r}: there are {available}"
+            )
+        return backends.get(alias or "default") or next(iter(backends.values()), None)
 
-    def _gather(self, member: Scheduler) -> None:
+    def _merge(self, member: Scheduler) -> None:
         for name, task in member.tasks.items():
             if name in self.tasks:
                 raise TaskDefinitionError(
@@ -98,9 +102,9 @@ class Project(FrameworkScheduler):
         self.schedules += member.schedules
         self.reactions += member.reactions
         self.templates.update(member.templates)
-        self._gather_worker_settings(member)
+        self._merge_worker_settings(member)
 
-    def _gather_worker_settings(self, member: Scheduler) -> None:
+    def _merge_worker_settings(self, member: Scheduler) -> None:
         """Merges an application's queues and worker settings into the project. The first
         application that has worker settings decides for the whole project."""
         self.queues |= member.queues
@@ -112,14 +116,14 @@ class Project(FrameworkScheduler):
         forks = [member.prepare_worker(flags) for member in frameworks]
         self.worker_defaults = WorkerDefaults()
         for member in self.members:  # their start-up code may have changed the settings
-            self._gather_worker_settings(member)
+            self._merge_worker_settings(member)
         return any(forks)
 
     def _add(self, name: str, task: Any) -> None:
         options = {k: v for k, v in options_of(task.func).items() if k in FOR_WORKERS}
-        given = options.get("non_retryable", ())
-        final = (given,) if isinstance(given, type) else tuple(given)
-        self.task(name, queue=task.queue_name, **options)(function_for(task, final))
+        declared = options.get("non_retryable", ())
+        non_retryable = (declared,) if isinstance(declared, type) else tuple(declared)
+        self.task(name, queue=task.queue_name, **options)(function_for(task, non_retryable))
 
     def use_nodes(self, nodes: str | Sequence[str]) -> None:
         """Points all members at these nodes, so that jobs submit to the cluster that runs them."""
@@ -132,10 +136,12 @@ class Project(FrameworkScheduler):
 def _avoid_duplicate_logs() -> None:
     """Removes Django's default console handler, which would duplicate our log lines. A project's
     own LOGGING is left alone."""
-    own = logging.getLogger("django")
+    django_logger = logging.getLogger("django")
     if logging.getLogger().handlers and not settings.LOGGING:
-        own.handlers = [each for each in own.handlers if type(each) is not logging.StreamHandler]
-        own.setLevel(logging.NOTSET)
+        django_logger.handlers = [
+            each for each in django_logger.handlers if type(each) is not logging.StreamHandler
+        ]
+        django_logger.setLevel(logging.NOTSET)
 
 
 def _backends() -> dict[str, TaskBackend]:
@@ -152,10 +158,10 @@ def _schedulers() -> Iterator[Scheduler]:
         if not any(name == each or name.startswith(f"{each}.") for each in names):
             continue
         for value in list(getattr(module, "__dict__", {}).values()):
-            found = _scheduler_of(value, name)
-            if found is not None and id(found) not in seen:
-                seen.add(id(found))
-                yield found
+            scheduler = _scheduler_of(value, name)
+            if scheduler is not None and id(scheduler) not in seen:
+                seen.add(id(scheduler))
+                yield scheduler
 
 
 def _scheduler_of(value: Any, module: str) -> Scheduler | None:
@@ -165,8 +171,8 @@ def _scheduler_of(value: Any, module: str) -> Scheduler | None:
     """
     kind = type(value)
     if not issubclass(kind, Scheduler):
-        give = getattr(kind, "__quorate_scheduler__", None)
-        value = give(value, module) if callable(give) else None
+        get_scheduler = getattr(kind, "__quorate_scheduler__", None)
+        value = get_scheduler(value, module) if callable(get_scheduler) else None
     return value if isinstance(value, Scheduler) else None
 
 

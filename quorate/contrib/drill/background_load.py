@@ -31,8 +31,8 @@ class Load:
         """Sets up the load. `options` are those of `client.submit`."""
         self._client = client
         self._options = {"queue": queue, **options}
-        self._pause = 1.0 / PER_SECOND
-        self._submitting: set[asyncio.Task[None]] = set()
+        self._interval = 1.0 / PER_SECOND
+        self._in_flight: set[asyncio.Task[None]] = set()
         self._task: asyncio.Task[None] | None = None
         self._acked = asyncio.Event()
         self.acks: list[Ack] = []
@@ -48,15 +48,15 @@ class Load:
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
         self._task = None
-        await asyncio.gather(*self._submitting)
+        await asyncio.gather(*self._in_flight)
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             task = loop.create_task(self._submit())
-            self._submitting.add(task)
-            task.add_done_callback(self._submitting.discard)
-            await asyncio.sleep(self._pause)
+            self._in_flight.add(task)
+            task.add_done_callback(self._in_flight.discard)
+            await asyncio.sleep(self._interval)
 
     async def _submit(self) -> None:
         try:

@@ -72,10 +72,12 @@ class RestoreDrill(Drill):
     def expected_jobs(self) -> Jobs:
         """The jobs that the backup must contain. Without history, these are live jobs and dead
         letters."""
-        own = self.context.test_jobs.ids
-        kinds = [k for k in own if k != "completed" or self.context.options.history]
-        mine = {i: self.before[i] for kind in kinds for i in own[kind] if i in self.before}
-        return {**self.others, **mine}
+        ids_by_kind = self.context.test_jobs.ids
+        kinds = [k for k in ids_by_kind if k != "completed" or self.context.options.history]
+        drill_jobs = {
+            i: self.before[i] for kind in kinds for i in ids_by_kind[kind] if i in self.before
+        }
+        return {**self.others, **drill_jobs}
 
     async def take(self) -> str | None:
         """Takes a backup through the API, as an operator would."""
@@ -91,8 +93,10 @@ class RestoreDrill(Drill):
         are from a different time, so they are not checked."""
         details = await offline("verify", str(self.backup))
         assert self.counts
-        judge = criteria.at_least("log index of the file", self.counts.log_index, details["index"])
-        self.context.judge(judge)
+        criterion = criteria.at_least(
+            "log index of the file", self.counts.log_index, details["index"]
+        )
+        self.context.judge(criterion)
         names = ("jobs", "dead_letters", "schedules")
         return ", ".join(f"{details[name]} {name.replace('_', ' ')}" for name in names)
 
@@ -139,14 +143,14 @@ class RestoreDrill(Drill):
 
     async def compare_restored(self) -> str | None:
         """Compares the restored jobs field by field, and checks the cluster's counts."""
-        judge, first = self.context.judge, self.expected_jobs
-        own = {i: job for i, job in first.items() if i in self.before}
-        others: compare.Jobs = {i: job for i, job in first.items() if i not in self.before}
+        judge, expected = self.context.judge, self.expected_jobs
+        drill_jobs = {i: job for i, job in expected.items() if i in self.before}
+        others: compare.Jobs = {i: job for i, job in expected.items() if i not in self.before}
         if not self.context.options.history:
             others = compare.without_ended_before_backup(others, self.later, self.restored)
-        for name, sample in (("the drill's jobs", own), ("random jobs", others)):
-            found = compare.restore_differences(sample, self.later, self.restored)
-            judge(criteria.no_differences(f"{name}, restored", len(sample), found))
+        for name, sample in (("the drill's jobs", drill_jobs), ("random jobs", others)):
+            differences = compare.restore_differences(sample, self.later, self.restored)
+            judge(criteria.no_differences(f"{name}, restored", len(sample), differences))
         assert self.counts and self.later_counts and self.away_counts
         for criterion in count_criteria(self.counts, self.later_counts, self.away_counts):
             judge(criterion)
@@ -229,10 +233,10 @@ class BackupDrill(RestoreDrill):
         return text
 
     async def check_acknowledged(self) -> str | None:
-        own = [i for i in self.expected_jobs if i in self.before]
-        known = await submit_and_sample_jobs.statuses(self.away, own)
-        self.context.report.rpo_jobs = len(set(own) - set(known))
-        self.context.judge(criteria.nothing_lost("RPO", own, known))
+        drill_job_ids = [i for i in self.expected_jobs if i in self.before]
+        statuses = await submit_and_sample_jobs.statuses(self.away, drill_job_ids)
+        self.context.report.rpo_jobs = len(set(drill_job_ids) - set(statuses))
+        self.context.judge(criteria.nothing_lost("RPO", drill_job_ids, statuses))
         return None
 
 
@@ -309,16 +313,16 @@ class DisasterRecovery(RestoreDrill):
 
     async def check_acknowledged(self) -> str | None:
         judge, report, acks = self.context.judge, self.context.report, self.accepted
-        own = [i for i in self.expected_jobs if i in self.before]
-        known = await submit_and_sample_jobs.statuses(
-            self.away, [*own, *(ack.job_id for ack in acks)]
+        drill_job_ids = [i for i in self.expected_jobs if i in self.before]
+        statuses = await submit_and_sample_jobs.statuses(
+            self.away, [*drill_job_ids, *(ack.job_id for ack in acks)]
         )
-        judge(criteria.nothing_lost("RPO: before the recovery point", own, known))
+        judge(criteria.nothing_lost("RPO: before the recovery point", drill_job_ids, statuses))
         in_order = sorted((ack.job_id for ack in acks), key=int)
-        judge(criteria.no_gaps("RPO: no gap among the restored jobs", in_order, known))
-        lost = [ack.at for ack in acks if ack.job_id not in known]
-        report.rpo_jobs = len(lost) + len(set(own) - set(known))
-        report.rpo_seconds = self.lost_at - min(lost) if lost else 0.0
+        judge(criteria.no_gaps("RPO: no gap among the restored jobs", in_order, statuses))
+        lost_ack_times = [ack.at for ack in acks if ack.job_id not in statuses]
+        report.rpo_jobs = len(lost_ack_times) + len(set(drill_job_ids) - set(statuses))
+        report.rpo_seconds = self.lost_at - min(lost_ack_times) if lost_ack_times else 0.0
         judge(criteria.within("RPO", report.rpo_seconds, self._rpo_goal()))
         return None
 
@@ -329,7 +333,7 @@ class DisasterRecovery(RestoreDrill):
                 "took. In a real disaster, everything since the newest backup is lost "
                 "(backup_every_seconds)."
             )
-        asked = self.context.options.rpo_seconds
-        if asked is not None:
-            return asked
+        configured = self.context.options.rpo_seconds
+        if configured is not None:
+            return configured
         return KEPT_LOG_GOAL_SECONDS if self.kept is not None else self.lost_at - self.asked_at

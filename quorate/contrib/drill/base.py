@@ -40,8 +40,8 @@ class Drill:
 
     @property
     def rto_goal(self) -> float:
-        asked = self.context.options.rto_seconds
-        return self.rto_goal_seconds if asked is None else asked
+        configured = self.context.options.rto_seconds
+        return self.rto_goal_seconds if configured is None else configured
 
     # -- steps that drills share -----------------------------------------------------------------
 
@@ -62,9 +62,11 @@ class Drill:
         self.before = await submit_and_sample_jobs.fetch(
             self.client, self.context.test_jobs.all_ids
         )
-        top = int(self.context.announcement)
-        drawn = await submit_and_sample_jobs.draw(self.client, top, options.sample, self.live_only)
-        self.others = await submit_and_sample_jobs.fetch(self.client, drawn)
+        max_job_id = int(self.context.announcement)
+        sampled_ids = await submit_and_sample_jobs.draw(
+            self.client, max_job_id, options.sample, self.live_only
+        )
+        self.others = await submit_and_sample_jobs.fetch(self.client, sampled_ids)
         if len(self.others) < options.sample:
             self.context.report.notes.append(
                 f"{options.sample} random jobs were to be compared; the cluster had "
@@ -80,15 +82,15 @@ class Drill:
 
     async def compare(self) -> str | None:
         """Reads the baseline's jobs again, and compares their fields and their counts by status."""
-        own = await submit_and_sample_jobs.fetch(self.client, self.before)
+        drill_jobs = await submit_and_sample_jobs.fetch(self.client, self.before)
         others = await submit_and_sample_jobs.fetch(self.client, self.others)
-        before, after = map(compare.by_status, (self.before.values(), own.values()))
+        before, after = map(compare.by_status, (self.before.values(), drill_jobs.values()))
         judge = self.context.judge
         judge(criteria.same_counts("counts of the drill's jobs", before, after))
         untouched = {i: job for i, job in self.before.items() if i not in self.touched}
         judge(
             criteria.no_differences(
-                "the drill's jobs", len(untouched), compare.unchanged(untouched, own)
+                "the drill's jobs", len(untouched), compare.unchanged(untouched, drill_jobs)
             )
         )
         judge(
@@ -105,24 +107,26 @@ class Drill:
 
     async def run_test_jobs(self, client: Client | None = None) -> str | None:
         """Runs many short jobs to completion, in `client`'s cluster if one is given."""
-        began = time.monotonic()
-        options, where = self.context.options, client or self.client
-        batch, count = TestJobs(where, self.context.queue, options.minutes), options.jobs
+        started_at = time.monotonic()
+        options, target_client = self.context.options, client or self.client
+        batch, count = TestJobs(target_client, self.context.queue, options.minutes), options.jobs
         await batch.submit("test", "drill.quick", list(range(count)))
-        found = await submit_and_sample_jobs.until_status(
-            where, batch.ids["test"], FINISHED, TEST_JOBS_SECONDS
+        status_counts = await submit_and_sample_jobs.until_status(
+            target_client, batch.ids["test"], FINISHED, TEST_JOBS_SECONDS
         )
-        self.context.judge(criteria.succeeded("test jobs", count, found, SHARE_OF_SUCCESS))
-        return f"{count} jobs in {criteria.seconds_text(time.monotonic() - began)}"
+        self.context.judge(criteria.succeeded("test jobs", count, status_counts, SHARE_OF_SUCCESS))
+        return f"{count} jobs in {criteria.seconds_text(time.monotonic() - started_at)}"
 
     async def release_running_jobs(self, client: Client | None = None) -> str | None:
         """Releases the running jobs, and checks that they complete."""
         self.context.release.touch()
         ids = self.context.test_jobs.ids["running"]
-        found = await submit_and_sample_jobs.until_status(
+        status_counts = await submit_and_sample_jobs.until_status(
             client or self.client, ids, FINISHED, 60.0
         )
         self.context.judge(
-            criteria.same_counts("running jobs, once released", {"completed": len(ids)}, found)
+            criteria.same_counts(
+                "running jobs, once released", {"completed": len(ids)}, status_counts
+            )
         )
         return None

@@ -19,12 +19,14 @@ async def clean(client: Client, queue: str) -> list[str]:
     with contextlib.suppress(NotFound):
         await client.schedules.delete(queue)
     for _ in range(ROUNDS_MAX):
-        live = await client.jobs.cancel_many(queue=queue)
-        dead = [job.job_id for job in (await client.dlq.list(queue=queue, limit=PAGE)).items]
-        if dead:
-            await client.dlq.purge(dead)
-        if not live and not dead:
+        cancelled = await client.jobs.cancel_many(queue=queue)
+        dead_letter_ids = [
+            job.job_id for job in (await client.dlq.list(queue=queue, limit=PAGE)).items
+        ]
+        if dead_letter_ids:
+            await client.dlq.purge(dead_letter_ids)
+        if not cancelled and not dead_letter_ids:
             return []
-    left = dict((await client.stats())["queues"].get(queue, {}))
-    left["dead"] = len((await client.dlq.list(queue=queue, limit=PAGE)).items)
-    return [f"{count} jobs {name} in queue {queue}" for name, count in left.items() if count]
+    leftovers = dict((await client.stats())["queues"].get(queue, {}))
+    leftovers["dead"] = len((await client.dlq.list(queue=queue, limit=PAGE)).items)
+    return [f"{count} jobs {name} in queue {queue}" for name, count in leftovers.items() if count]

@@ -31,23 +31,25 @@ RESTORING = ("backup", "dr")
 
 def add(group: argparse.ArgumentParser) -> None:
     """Adds the subcommands to the parser."""
-    verbs = Subcommands(group)
+    subcommands = Subcommands(group)
     for name, text in DRILLS:
-        parser = verbs.add(name, run_drill, text)
+        parser = subcommands.add(name, run_drill, text)
         parser.set_defaults(drill=name)
-        _common(parser)
+        _add_common_options(parser)
         if name == "failover":
-            _failover(parser)
+            _add_failover_options(parser)
         if name in ("switchover", "region-failover"):
             parser.add_argument("--to", required=True, metavar="REGION", help="the standby region")
         if name == "region-failover":
-            _region_failover(parser)
+            _add_region_failover_options(parser)
         if name in RESTORING:
-            _restoring(parser, name)
-    verbs.add("abort", run_abort, "stop the running drill, and clean up after any killed drill")
+            _add_restore_options(parser, name)
+    subcommands.add(
+        "abort", run_abort, "stop the running drill, and clean up after any killed drill"
+    )
 
 
-def _common(parser: argparse.ArgumentParser) -> None:
+def _add_common_options(parser: argparse.ArgumentParser) -> None:
     option(parser, "--report", scope="drill", help="folder for the report (.md and .json)")
     option(
         parser,
@@ -85,7 +87,7 @@ def _common(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _failover(parser: argparse.ArgumentParser) -> None:
+def _add_failover_options(parser: argparse.ArgumentParser) -> None:
     option(
         parser,
         "--kill-command",
@@ -106,7 +108,7 @@ def _failover(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _region_failover(parser: argparse.ArgumentParser) -> None:
+def _add_region_failover_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options of the region failover drill.
 
     Its kill and start commands cannot be set through environment variables, because the `failover`
@@ -130,7 +132,7 @@ def _region_failover(parser: argparse.ArgumentParser) -> None:
     option(parser, "--rpo-seconds", scope="drill", type=seconds, help=text)
 
 
-def _restoring(parser: argparse.ArgumentParser, name: str) -> None:
+def _add_restore_options(parser: argparse.ArgumentParser, name: str) -> None:
     option(
         parser,
         "--history",
@@ -172,8 +174,8 @@ def run_drill(args: argparse.Namespace) -> int:
     is_saved = True
     if folder is not None:
         try:
-            page, _ = write(report, folder)
-            _print_progress(f"report: {page}")
+            markdown_path, _ = write(report, folder)
+            _print_progress(f"report: {markdown_path}")
         except OSError as error:  # The report is still printed.
             is_saved = False
             _print_progress(f"the report could not be written: {error}")
@@ -202,9 +204,9 @@ def _print_progress(text: str) -> None:
 
 def _discard_output(stream: TextIO) -> None:
     """Redirects a broken stream to /dev/null, so that Python's final flush does not fail."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, stream.fileno())
-    os.close(nowhere)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, stream.fileno())
+    os.close(devnull)
 
 
 def _options(args: argparse.Namespace) -> Options:
@@ -214,18 +216,18 @@ def _options(args: argparse.Namespace) -> Options:
         value = getattr(args, name, None)
         if value is not None and value <= 0:
             raise UsageError(f"--{name.replace('_', '-')} must be more than 0")
-    named = {name: getattr(args, name, None) for name in Options.__dataclass_fields__}
-    if named["kept_log"] is not None:
-        named["kept_log"] = _kept_log(named["kept_log"])
+    values = {name: getattr(args, name, None) for name in Options.__dataclass_fields__}
+    if values["kept_log"] is not None:
+        values["kept_log"] = _validate_kept_log(values["kept_log"])
     for name in ("kill_command", "start_command"):
-        if (line := named[name]) is not None:
-            named[name] = _program(name, line)
-    if named["start_command"] and not named["kill_command"]:
+        if (line := values[name]) is not None:
+            values[name] = _parse_command_option(name, line)
+    if values["start_command"] and not values["kill_command"]:
         raise UsageError("--start-command needs --kill-command")
-    return Options(**{name: value for name, value in named.items() if value is not None})
+    return Options(**{name: value for name, value in values.items() if value is not None})
 
 
-def _program(name: str, line: str) -> Sequence[str]:
+def _parse_command_option(name: str, line: str) -> Sequence[str]:
     """Parses an option whose value is a command line. Raises UsageError if it is invalid.
 
     This runs before the drill starts, because an error after the leader is killed would be too
@@ -240,7 +242,7 @@ def _program(name: str, line: str) -> Sequence[str]:
         raise UsageError(f"the value of --{name.replace('_', '-')} is invalid: {error}") from None
 
 
-def _kept_log(folder: str) -> Path:
+def _validate_kept_log(folder: str) -> Path:
     """Validates --kept-log before the drill submits any work."""
     from .restored_cluster import newest_backup
     from .step import DrillError
@@ -260,14 +262,14 @@ async def _run(client: Client, name: str, options: Options) -> Report:
 
     loop = asyncio.get_running_loop()
 
-    def began(context: DrillContext) -> None:
-        ends = [signal.SIGINT, signal.SIGTERM]
+    def on_start(context: DrillContext) -> None:
+        stop_signals = [signal.SIGINT, signal.SIGTERM]
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # Keep running under nohup.
-            ends.append(signal.SIGHUP)
-        for number in ends:
-            loop.add_signal_handler(number, context.abort, f"signal {number.name}")
+            stop_signals.append(signal.SIGHUP)
+        for signum in stop_signals:
+            loop.add_signal_handler(signum, context.abort, f"signal {signum.name}")
 
-    return await run(SCRIPTS[name], client, options, _print_progress, began)
+    return await run(SCRIPTS[name], client, options, _print_progress, on_start)
 
 
 def run_abort(args: argparse.Namespace) -> None:

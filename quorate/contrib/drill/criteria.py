@@ -23,7 +23,9 @@ class Criterion(msgspec.Struct, frozen=True):
 
 def same_counts(name: str, before: Mapping[str, int], after: Mapping[str, int]) -> Criterion:
     """Passes if every status has as many jobs as before."""
-    return Criterion(name, counts_text(before), counts_text(after), _full(before) == _full(after))
+    return Criterion(
+        name, counts_text(before), counts_text(after), _nonzero(before) == _nonzero(after)
+    )
 
 
 def between(name: str, lowest: int, highest: int, found: int) -> Criterion:
@@ -41,7 +43,7 @@ def counts_text(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{n} {status}" for status, n in sorted(counts.items()) if n) or "none"
 
 
-def _full(counts: Mapping[str, int]) -> dict[str, int]:
+def _nonzero(counts: Mapping[str, int]) -> dict[str, int]:
     return {status: n for status, n in counts.items() if n}
 
 
@@ -79,8 +81,8 @@ def seconds_text(seconds: float) -> str:
 
 def nothing_lost(name: str, acknowledged: Collection[str], known: Collection[str]) -> Criterion:
     """Passes if every acknowledged job is known to the cluster."""
-    there = set(known)
-    missing = [job_id for job_id in acknowledged if job_id not in there]
+    known_ids = set(known)
+    missing = [job_id for job_id in acknowledged if job_id not in known_ids]
     found = f"{len(missing)} of {len(acknowledged)} missing"
     if missing:
         found += ": " + ", ".join(missing[:SHOWN_MAX])
@@ -90,11 +92,17 @@ def nothing_lost(name: str, acknowledged: Collection[str], known: Collection[str
 def no_gaps(name: str, acknowledged: Sequence[str], known: Collection[str]) -> Criterion:
     """Passes if the missing jobs are a suffix of the acknowledged ones, with no gap in the
     middle."""
-    there = set(known)
-    first_lost = next((i for i, job_id in enumerate(acknowledged) if job_id not in there), None)
-    late = [] if first_lost is None else [j for j in acknowledged[first_lost:] if j in there]
-    found = "none" if not late else f"{len(late)} later jobs are there, e.g. {late[0]}"
-    return Criterion(name, "no acknowledged job missing before one that is there", found, not late)
+    known_ids = set(known)
+    first_lost = next((i for i, job_id in enumerate(acknowledged) if job_id not in known_ids), None)
+    after_gap = (
+        [] if first_lost is None else [j for j in acknowledged[first_lost:] if j in known_ids]
+    )
+    found = (
+        "none" if not after_gap else f"{len(after_gap)} later jobs are there, e.g. {after_gap[0]}"
+    )
+    return Criterion(
+        name, "no acknowledged job missing before one that is there", found, not after_gap
+    )
 
 
 def ended_once(
@@ -102,23 +110,29 @@ def ended_once(
 ) -> Criterion:
     """Passes if every job ended exactly once and its attempt numbers are consecutive. A restored
     cluster may have one jump. `stories` maps job ids to their timelines."""
-    leaps = int(restored)
-    faults = [fault for job, events in stories.items() for fault in _faults(job, events, leaps)]
-    found = "; ".join(faults[:SHOWN_MAX]) if faults else f"{len(stories)} did"
-    attempts = "attempts 1, 2, ..." + " and one jump after the restore" * leaps
-    return Criterion(name, f"{len(stories)} jobs end once, {attempts}", found, not faults)
+    allowed_jumps = int(restored)
+    violations = [
+        violation
+        for job, events in stories.items()
+        for violation in _timeline_violations(job, events, allowed_jumps)
+    ]
+    found = "; ".join(violations[:SHOWN_MAX]) if violations else f"{len(stories)} did"
+    attempts = "attempts 1, 2, ..." + " and one jump after the restore" * allowed_jumps
+    return Criterion(name, f"{len(stories)} jobs end once, {attempts}", found, not violations)
 
 
-def _faults(job_id: str, events: Sequence[Mapping[str, Any]], leaps: int) -> list[str]:
+def _timeline_violations(
+    job_id: str, events: Sequence[Mapping[str, Any]], allowed_jumps: int
+) -> list[str]:
     ends = [e["event"] for e in events if e["event"] in ENDS]
-    started = [e["attempt"] for e in events if e["event"] == "started"]
-    faults = []
+    attempts = [e["attempt"] for e in events if e["event"] == "started"]
+    violations = []
     if len(ends) != 1:
-        faults.append(f"job {job_id} ended {len(ends)} times {ends}")
-    steps = [after - before for before, after in pairwise([0, *started])]
-    if min(steps, default=1) < 1 or sum(step > 1 for step in steps) > leaps:
-        faults.append(f"job {job_id} had attempts {started}")
-    return faults
+        violations.append(f"job {job_id} ended {len(ends)} times {ends}")
+    increments = [after - before for before, after in pairwise([0, *attempts])]
+    if min(increments, default=1) < 1 or sum(step > 1 for step in increments) > allowed_jumps:
+        violations.append(f"job {job_id} had attempts {attempts}")
+    return violations
 
 
 ENDS = frozenset({"completed", "cancelled", "skipped", "dead_letter"})

@@ -76,19 +76,19 @@ class DrillContext:
     async def find_nodes(self) -> None:
         """Adds all reachable members to the client's nodes, because the given node may be the one
         that fails."""
-        known = self.client.transport.nodes
+        nodes = self.client.transport.nodes
         for member in await self.client.members.list():
             url = (
                 f"http://{member.http}" if member.http and "://" not in member.http else member.http
             )
-            if url and url not in known and await self._answers(url):
-                known.append(url)
+            if url and url not in nodes and await self._is_reachable(url):
+                nodes.append(url)
 
-    async def _answers(self, url: str) -> bool:
+    async def _is_reachable(self, url: str) -> bool:
         timeout = aiohttp.ClientTimeout(total=PROBE_SECONDS)
         with suppress(aiohttp.ClientError, TimeoutError, OSError, ValueError):
             async with self.client.transport.session().get(
                 url + "/livez", timeout=timeout
-            ) as answer:
-                return answer.status == 200
+            ) as response:
+                return response.status == 200
         return False

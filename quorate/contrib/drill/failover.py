@@ -64,7 +64,7 @@ class Failover(Drill):
         gap = longest_gap(acks, began, time.monotonic())
         return f"{len(acks)} accepted, longest gap {criteria.seconds_text(gap)}"
 
-    async def _note_leader(self) -> dict[str, Any]:
+    async def _record_leader(self) -> dict[str, Any]:
         """Records the leader just before the fault, so that the fault hits the current leader."""
         view = await self.client.cluster(consistency="leader")
         self.leader = (view["leader_id"], view["leader"])
@@ -72,25 +72,25 @@ class Failover(Drill):
         return view
 
     async def hand_over(self) -> str | None:
-        await self._note_leader()
+        await self._record_leader()
         self.fault_at = time.monotonic()
         await self.client.transfer_leadership()
         return None
 
     async def kill(self) -> str | None:
-        view = await self._note_leader()
+        view = await self._record_leader()
         check_majority(view["members"], self.leader[0])
         self.fault_at = time.monotonic()
         self.killing = self._command("kill", self.context.options.kill_command)
         return await self.killing.done()
 
-    def _command(self, name: str, words: Sequence[str]) -> Command:
-        return Command([*words, *self.leader], self.context.folder / f"{name}-command.log")
+    def _command(self, name: str, argv: Sequence[str]) -> Command:
+        return Command([*argv, *self.leader], self.context.folder / f"{name}-command.log")
 
     async def wait(self) -> str | None:
-        give_up_at = self.fault_at + self.rto_goal
-        while (now := await self._leader_now()) in ("", self.leader[0]):
-            if time.monotonic() > give_up_at:
+        deadline = self.fault_at + self.rto_goal
+        while (current_leader := await self._current_leader()) in ("", self.leader[0]):
+            if time.monotonic() > deadline:
                 raise DrillError(
                     "the failover drill failed: there was no other leader within "
                     f"{self.rto_goal:g} s, the recovery time objective"
@@ -101,9 +101,9 @@ class Failover(Drill):
             await self.load.until_ack_after(found_at)
         await asyncio.sleep(WATCH_SECONDS)
         await self.load.stop()
-        return f"{now} leads"
+        return f"{current_leader} leads"
 
-    async def _leader_now(self, consistency: Literal["stale", "leader"] | None = None) -> str:
+    async def _current_leader(self, consistency: Literal["stale", "leader"] | None = None) -> str:
         try:
             return str((await self.client.cluster(consistency=consistency))["leader_id"] or "")
         except QuorateError:
@@ -122,20 +122,22 @@ class Failover(Drill):
         report.rto_of = "longest time without an accepted submission"
         judge(criteria.within("RTO", gap, goal))
         ids = [ack.job_id for ack in acks]
-        ended = await submit_and_sample_jobs.until_status(
+        status_counts = await submit_and_sample_jobs.until_status(
             self.client, ids, ("completed",), self.load_timeout_seconds
         )
         starts = first_starts(self.context.pool.runs(), ids)
-        last = max(starts) if len(starts) == len(ids) else time.monotonic()
-        gap = longest_gap(starts, self.fault_at, last)
+        last_start = max(starts) if len(starts) == len(ids) else time.monotonic()
+        gap = longest_gap(starts, self.fault_at, last_start)
         judge(criteria.within("longest time without a job start", gap, goal))
         judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
-        known = await submit_and_sample_jobs.statuses(self.client, ids)
-        report.rpo_jobs = len(set(ids) - set(known))
-        judge(criteria.nothing_lost("RPO", ids, known))
-        judge(criteria.same_counts("jobs of the load", {"completed": len(ids)}, ended))
+        statuses = await submit_and_sample_jobs.statuses(self.client, ids)
+        report.rpo_jobs = len(set(ids) - set(statuses))
+        judge(criteria.nothing_lost("RPO", ids, statuses))
+        judge(criteria.same_counts("jobs of the load", {"completed": len(ids)}, status_counts))
         judge(
-            criteria.ended_once("ends", await submit_and_sample_jobs.timelines(self.client, known))
+            criteria.ended_once(
+                "ends", await submit_and_sample_jobs.timelines(self.client, statuses)
+            )
         )
         return None
 
@@ -147,22 +149,22 @@ class Failover(Drill):
             with suppress(DrillError, OSError):  # The fault step has reported it.
                 await self.killing.done()
             self.killing.end()
-        leader, give_up_at = self.leader[0], 0.0
+        leader, deadline = self.leader[0], 0.0
         while True:
-            detail, problem = await self._start_again()
-            give_up_at = give_up_at or time.monotonic() + BACK_SECONDS
-            now, obstacle = await self._bring_back(leader)
-            if now == leader and self.killing is not None:
+            detail, start_error = await self._restart_node()
+            deadline = deadline or time.monotonic() + BACK_SECONDS
+            current_leader, transfer_error = await self._transfer_back(leader)
+            if current_leader == leader and self.killing is not None:
                 await asyncio.sleep(WATCH_SECONDS)  # A dying node leads until it exits.
-                now = await self._leader_now("leader")
-            if now == leader or time.monotonic() > give_up_at:
+                current_leader = await self._current_leader("leader")
+            if current_leader == leader or time.monotonic() > deadline:
                 break
-        self.context.judge(criteria.holds("leader after failback", leader, now))
-        if problem is not None:
-            raise problem
-        return detail if now == leader else obstacle
+        self.context.judge(criteria.holds("leader after failback", leader, current_leader))
+        if start_error is not None:
+            raise start_error
+        return detail if current_leader == leader else transfer_error
 
-    async def _start_again(self) -> tuple[str | None, Exception | None]:
+    async def _restart_node(self) -> tuple[str | None, Exception | None]:
         """Runs the operator's start command, and returns its output and its error.
 
         The command runs only if a kill was begun, but then regardless of which node seems to lead.
@@ -170,47 +172,47 @@ class Failover(Drill):
         the node running. An error is returned instead of raised, since something else may start the
         node.
         """
-        words = self.context.options.start_command
-        if self.killing is None or not words:
+        argv = self.context.options.start_command
+        if self.killing is None or not argv:
             return None, None
         try:
-            return await self._command("start", words).done(), None
+            return await self._command("start", argv).done(), None
         except (DrillError, OSError) as error:
             return None, error
 
-    async def _bring_back(self, leader: str) -> tuple[str, str]:
+    async def _transfer_back(self, leader: str) -> tuple[str, str]:
         """Tries to transfer leadership back. Returns the resulting leader and the last problem."""
-        now, problem = "", f"{leader} did not come back"
+        current_leader, problem = "", f"{leader} did not come back"
         with suppress(TimeoutError):
             async with asyncio.timeout(RESTART_SECONDS):
                 # Ask the leader itself: followers report a dead leader for a while.
-                while (now := await self._leader_now("leader")) != leader:
+                while (current_leader := await self._current_leader("leader")) != leader:
                     try:
                         await self.client.transfer_leadership(leader)
                     except QuorateError as error:  # not up yet, or behind
                         problem = str(error)
                         await asyncio.sleep(1.0)
-        return now, problem
+        return current_leader, problem
 
 
 def first_starts(runs: Iterable[Run], ids: Iterable[str]) -> list[float]:
     """Returns the first start time of each of these jobs. Retries do not matter for measuring gaps
     in service.
     """
-    began: dict[str, float] = {}
-    wanted = set(ids)
+    start_times: dict[str, float] = {}
+    job_ids = set(ids)
     for run in runs:
-        if run.job_id in wanted:
-            began.setdefault(run.job_id, run.begun_s)
-    return list(began.values())
+        if run.job_id in job_ids:
+            start_times.setdefault(run.job_id, run.begun_s)
+    return list(start_times.values())
 
 
 def check_majority(members: Sequence[Mapping[str, Any]], leader: str) -> None:
     """Raises DrillError if killing the leader would leave the cluster without a quorum."""
     voters = [member for member in members if member["standing"] == "voter"]
-    others = sum(member["connected"] for member in voters if member["id"] != leader)
-    if 2 * others <= len(voters):
+    connected_others = sum(member["connected"] for member in voters if member["id"] != leader)
+    if 2 * connected_others <= len(voters):
         raise DrillError(
             "the drill will not kill the leader, because the cluster would lose its quorum: only "
-            f"{others} of {len(voters)} voters are connected besides the leader"
+            f"{connected_others} of {len(voters)} voters are connected besides the leader"
         )

@@ -28,7 +28,7 @@ def by_status(jobs: Iterable[Job]) -> dict[str, int]:
 def unchanged(before: Jobs, after: Jobs) -> list[str]:
     """Compares jobs that must not have changed. Returns one line per different field or missing
     job."""
-    return _each(before, after, lambda a, b: _fields(a, b, VOLATILE_FIELDS))
+    return _compare_jobs(before, after, lambda a, b: _field_differences(a, b, VOLATILE_FIELDS))
 
 
 def unexpected_changes(before: Jobs, after: Jobs) -> list[str]:
@@ -36,7 +36,7 @@ def unexpected_changes(before: Jobs, after: Jobs) -> list[str]:
 
     A finished job must be unchanged. Any other job may only have progressed.
     """
-    return _each(before, after, _progress_differences)
+    return _compare_jobs(before, after, _progress_differences)
 
 
 def without_ended_before_backup(first: Jobs, second: Jobs, restored: Jobs) -> dict[str, Job]:
@@ -52,61 +52,63 @@ def without_ended_before_backup(first: Jobs, second: Jobs, restored: Jobs) -> di
 def restore_differences(first: Jobs, second: Jobs, restored: Jobs) -> list[str]:
     """Compares restored jobs with readings from before (`first`) and after (`second`) the backup.
     They must match, except that running jobs have lost their attempt."""
-    still = {i: job for i, job in first.items() if second.get(i) == job}
-    running = {i: job for i, job in still.items() if job["status"] == "running"}
-    quiet = {i: job for i, job in still.items() if i not in running}
-    moved = {i: job for i, job in first.items() if i not in still}
+    stable = {i: job for i, job in first.items() if second.get(i) == job}
+    running = {i: job for i, job in stable.items() if job["status"] == "running"}
+    not_running = {i: job for i, job in stable.items() if i not in running}
+    changed = {i: job for i, job in first.items() if i not in stable}
     return (
-        unchanged(quiet, restored)
-        + _each(running, restored, _given_up)
-        + _each(moved, restored, lambda a, b: _fields(a, b, MOVING))
+        unchanged(not_running, restored)
+        + _compare_jobs(running, restored, _lost_attempt_differences)
+        + _compare_jobs(changed, restored, lambda a, b: _field_differences(a, b, MOVING))
     )
 
 
-def _each(before: Jobs, after: Jobs, judge: Any) -> list[str]:
-    found: list[str] = []
+def _compare_jobs(before: Jobs, after: Jobs, compare: Any) -> list[str]:
+    differences: list[str] = []
     for job_id, job in before.items():
         other = after.get(job_id)
         if other is None:
-            found.append(f"job {job_id} ({job['status']}) is missing")
+            differences.append(f"job {job_id} ({job['status']}) is missing")
         else:
-            found += [f"job {job_id}: {text}" for text in judge(job, other)]
-    return found
+            differences += [f"job {job_id}: {text}" for text in compare(job, other)]
+    return differences
 
 
-def _fields(a: Job, b: Job, but: frozenset[str]) -> list[str]:
-    names = [name for name in dict.fromkeys([*a, *b]) if name not in but]
+def _field_differences(a: Job, b: Job, ignored: frozenset[str]) -> list[str]:
+    names = [name for name in dict.fromkeys([*a, *b]) if name not in ignored]
     return [
-        f"{name} was {_short(a.get(name))}, is {_short(b.get(name))}"
+        f"{name} was {_short_repr(a.get(name))}, is {_short_repr(b.get(name))}"
         for name in names
         if a.get(name) != b.get(name)
     ]
 
 
-def _short(value: Any) -> str:
+def _short_repr(value: Any) -> str:
     text = repr(value)
     return text if len(text) <= 60 else text[:57] + "..."
 
 
 def _progress_differences(a: Job, b: Job) -> list[str]:
     if a["status"] in FINISHED:
-        return _fields(a, b, VOLATILE_FIELDS)
-    found = _fields(a, b, MOVING)
+        return _field_differences(a, b, VOLATILE_FIELDS)
+    differences = _field_differences(a, b, MOVING)
     for name in ("attempt", "failures"):
         if b.get(name, 0) < a.get(name, 0):
-            found.append(f"{name} fell from {a[name]} to {b.get(name)}")
-    return found
+            differences.append(f"{name} fell from {a[name]} to {b.get(name)}")
+    return differences
 
 
-def _given_up(a: Job, b: Job) -> list[str]:
+def _lost_attempt_differences(a: Job, b: Job) -> list[str]:
     """Checks a job that was running in the lost cluster. It must have one more failure, and if it
     has started again, a higher attempt number."""
-    found = _fields(a, b, MOVING)
-    has_begun = b["status"] in ("running", "completed")
-    is_next = b["attempt"] > a["attempt"] if has_begun else b["attempt"] == a["attempt"]
-    if not is_next or b["failures"] != a["failures"] + 1:
-        found.append(
+    differences = _field_differences(a, b, MOVING)
+    has_restarted = b["status"] in ("running", "completed")
+    is_attempt_valid = (
+        b["attempt"] > a["attempt"] if has_restarted else b["attempt"] == a["attempt"]
+    )
+    if not is_attempt_valid or b["failures"] != a["failures"] + 1:
+        differences.append(
             f"attempt {a['attempt']} was not used up (attempt {b['attempt']}, "
             f"failures {b['failures']}, {b['status']})"
         )
-    return found
+    return differences

@@ -24,14 +24,14 @@ SHIELDED = ("/bin/sh", "-c", 'trap "" INT HUP; exec "$@"', "sh")
 def parse(line: str) -> tuple[str, ...]:
     """Splits a command line. Raises DrillError unless it names an executable program."""
     try:
-        words = tuple(shlex.split(line))
+        argv = tuple(shlex.split(line))
     except ValueError as error:
         raise DrillError(
             f"the drill's command {line!r} is not a valid command line: {error}"
         ) from None
-    if not words or shutil.which(words[0]) is None:
+    if not argv or shutil.which(argv[0]) is None:
         raise DrillError(f"the drill's command {line!r} names no program that can be run")
-    return words
+    return argv
 
 
 class Command:
@@ -40,10 +40,10 @@ class Command:
 
     def __init__(self, words: Sequence[str], log: Path) -> None:
         """Starts the command, with a timeout of `COMMAND_SECONDS`. Raises OSError."""
-        self._text = shlex.join(words)
+        self._command_line = shlex.join(words)
         self._log = log
-        self._seconds = COMMAND_SECONDS
-        self._give_up_at = time.monotonic() + self._seconds
+        self._timeout_seconds = COMMAND_SECONDS
+        self._deadline = time.monotonic() + self._timeout_seconds
         with log.open("ab") as out:
             self._process = subprocess.Popen(
                 [*SHIELDED, *words], stdin=subprocess.DEVNULL, stdout=out, stderr=out
@@ -53,16 +53,17 @@ class Command:
         """Waits for the command to exit, and returns its command line. Raises DrillError if it
         fails or times out."""
         while (code := self._process.poll()) is None:
-            if time.monotonic() > self._give_up_at:
+            if time.monotonic() > self._deadline:
                 raise DrillError(
-                    f"the drill's command {self._text!r} did not end within {self._seconds:g} s"
+                    f"the drill's command {self._command_line!r} did not end within "
+                    f"{self._timeout_seconds:g} s"
                 )
             await asyncio.sleep(POLL_SECONDS)
         if code:
             last_line = self._log.read_text(errors="replace").strip().splitlines()[-1:]
-            failure = f"the drill's command {self._text!r} ended with exit code {code}"
+            failure = f"the drill's command {self._command_line!r} ended with exit code {code}"
             raise DrillError(": ".join([failure, *last_line]))
-        return self._text
+        return self._command_line
 
     def end(self) -> None:
         """Kills the command if it is still running, so that it cannot take effect later."""

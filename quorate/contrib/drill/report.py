@@ -44,8 +44,8 @@ class Report(msgspec.Struct, kw_only=True):
 def verdict(criteria: Sequence[Criterion], steps: Sequence[StepRecord]) -> str:
     """Returns PASS only if all steps ran and all criteria passed. An aborted drill whose failback
     failed is FAIL, so that nobody mistakes it for a harmless early stop."""
-    is_bad = any(not c.passed for c in criteria) or any(s.outcome == "failed" for s in steps)
-    if not is_bad and any(step.outcome == "aborted" for step in steps):
+    has_failure = any(not c.passed for c in criteria) or any(s.outcome == "failed" for s in steps)
+    if not has_failure and any(step.outcome == "aborted" for step in steps):
         return ABORTED
     done = all(step.outcome == "done" for step in steps)
     return PASS if done and criteria and all(c.passed for c in criteria) else FAIL
@@ -60,7 +60,7 @@ def markdown(report: Report) -> str:
         "",
         f"{report.id}, {report.began} to {report.ended}.",
         "",
-        f"* RTO {_or_none(report.rto_seconds)}{_of(report.rto_of)}",
+        f"* RTO {_measurement_text(report.rto_seconds)}{_in_parentheses(report.rto_of)}",
         f"* RPO {_rpo(report)}",
         *(f"* {note}" for note in report.notes),
         "",
@@ -82,11 +82,11 @@ def _cell(text: str) -> str:
     return re.sub(r"\s+", " ", text).replace("|", "\\|")
 
 
-def _or_none(seconds: float | None) -> str:
+def _measurement_text(seconds: float | None) -> str:
     return "was not measured" if seconds is None else seconds_text(seconds)
 
 
-def _of(text: str) -> str:
+def _in_parentheses(text: str) -> str:
     return f" ({text})" if text else ""
 
 
@@ -103,7 +103,7 @@ def write(report: Report, folder: Path) -> tuple[Path, Path]:
     folder.mkdir(parents=True, exist_ok=True)
     day = report.began[:10]
     stem = folder / f"{day}-{report.drill}-{report.id.rpartition('-')[2]}"
-    page, data = stem.with_suffix(".md"), stem.with_suffix(".json")
-    page.write_text(markdown(report), encoding="utf-8")
-    data.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n")
-    return page, data
+    markdown_path, json_path = stem.with_suffix(".md"), stem.with_suffix(".json")
+    markdown_path.write_text(markdown(report), encoding="utf-8")
+    json_path.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n")
+    return markdown_path, json_path

@@ -36,13 +36,13 @@ LOG = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")  # first inde
 def newest_backup(folder: Path) -> Path:
     """Returns the newest full backup in a cluster's backup folder. Raises DrillError if it has
     none."""
-    fulls = sorted(path for path in folder.iterdir() if FULL.fullmatch(path.name))
-    if not fulls:
+    full_backups = sorted(path for path in folder.iterdir() if FULL.fullmatch(path.name))
+    if not full_backups:
         raise DrillError(
             f"the folder {folder} has no full backup (full-*.tar): pass the cluster's own folder, "
             "<backup_folder>/<cluster id>"
         )
-    return fulls[-1]
+    return full_backups[-1]
 
 
 def freeze(folder: Path, into: Path) -> None:
@@ -92,13 +92,13 @@ class Region:
 
     def __init__(self, folder: Path, nodes: int) -> None:
         ports = _free_ports(2 * nodes)
-        rafts = [f"{HOST}:{port}" for port in ports[:nodes]]
-        https = [f"{HOST}:{port}" for port in ports[nodes:]]
-        self.urls = [f"http://{address}" for address in https]
+        raft_addresses = [f"{HOST}:{port}" for port in ports[:nodes]]
+        http_addresses = [f"{HOST}:{port}" for port in ports[nodes:]]
+        self.urls = [f"http://{address}" for address in http_addresses]
         self._flags: list[list[str]] = []
-        for i, (raft, http) in enumerate(zip(rafts, https, strict=True), 1):
+        for i, (raft, http) in enumerate(zip(raft_addresses, http_addresses, strict=True), 1):
             flags = ["--listen", raft, "--http", http, "--data", str(folder / f"node-{i}")]
-            peers = ["--peers", ",".join(rafts)] if nodes > 1 else []
+            peers = ["--peers", ",".join(raft_addresses)] if nodes > 1 else []
             self._flags.append([*flags, *peers, "--log-level", "warning"])
         self._nodes = [
             ChildProcess(f"node-{i}", command_of("cluster.main", *flags), folder, environment())
@@ -107,10 +107,10 @@ class Region:
 
     async def restore(self, backup: Path, kept_log: Path | None) -> dict[str, Any]:
         """Restores each node's data folder, and returns the result of the last restore."""
-        more = [] if kept_log is None else ["--log", str(kept_log)]
+        log_flags = [] if kept_log is None else ["--log", str(kept_log)]
         result: dict[str, Any] = {}
         for flags in self._flags:  # Sequentially, since each loads the whole state into memory.
-            result = await offline("restore", str(backup), *more, "--", *flags)
+            result = await offline("restore", str(backup), *log_flags, "--", *flags)
         return result
 
     async def start(self) -> None:
@@ -158,8 +158,8 @@ async def offline(*arguments: str) -> dict[str, Any]:
 
 async def _is_ready(session: aiohttp.ClientSession, url: str) -> bool:
     with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-        async with session.get(url + "/readyz") as answer:
-            return answer.status == 200
+        async with session.get(url + "/readyz") as response:
+            return response.status == 200
     return False
 
 

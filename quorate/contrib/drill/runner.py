@@ -52,19 +52,19 @@ async def run(
         context = DrillContext(client, options, queue, Path(folder), report, print_progress, cell)
         began(context)
         await context.find_nodes()
-        script = kind(context)  # Create it first, so that a failure leaves no announcement.
+        drill = kind(context)  # Create it first, so that a failure leaves no announcement.
         context.announcement = await announce(client, kind.name, queue, options.minutes)
         print_progress(
             f"drill {kind.name}: queue {queue}; to end it early: Ctrl-C or quorate drill abort"
         )
         watch = asyncio.create_task(until_withdrawn(client, context.announcement))
-        watch.add_done_callback(partial(_withdrawn, context))
+        watch.add_done_callback(partial(_on_marker_ended, context))
         try:
-            await _run_steps(context, script.steps())
+            await _run_steps(context, drill.steps())
         finally:
             watch.cancel()
             try:
-                await script.leave()
+                await drill.leave()
             finally:
                 await _clean(context)
     report.ended = _now()
@@ -76,7 +76,7 @@ def _now() -> str:
     return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _withdrawn(context: DrillContext, watch: asyncio.Task[str]) -> None:
+def _on_marker_ended(context: DrillContext, watch: asyncio.Task[str]) -> None:
     if watch.cancelled():
         return
     error = watch.exception()
@@ -90,7 +90,7 @@ async def _run_steps(context: DrillContext, steps: Sequence[Step]) -> None:
             context.report.steps.append(StepRecord(step.phase, step.text, "skipped", 0.0))
             continue
         context.print_progress(f"{step.phase}: {step.text}")
-        record = await _step(context, step)
+        record = await _run_step(context, step)
         context.report.steps.append(record)
         if record.outcome != "done":
             context.print_progress(f"  {record.outcome}: {record.detail}")
@@ -99,30 +99,30 @@ async def _run_steps(context: DrillContext, steps: Sequence[Step]) -> None:
             context.print_progress(f"  {record.detail}")
 
 
-async def _step(context: DrillContext, step: Step) -> StepRecord:
+async def _run_step(context: DrillContext, step: Step) -> StepRecord:
     """Runs one step and records its outcome. An abort does not interrupt failback, and unexpected
     exceptions are recorded instead of raised, so that the cluster is always put back."""
     can_abort = step.phase != "failback"
     if can_abort and context.abort_reason.done():  # Do not start: it may inject the fault.
         return StepRecord(step.phase, step.text, "aborted", 0.0, context.abort_reason.result())
-    began = time.monotonic()
-    work = asyncio.ensure_future(step.run())
-    waiting: list[asyncio.Future[str | None]] = [work]
+    started_at = time.monotonic()
+    task = asyncio.ensure_future(step.run())
+    waiting: list[asyncio.Future[str | None]] = [task]
     if can_abort:
         waiting.append(context.abort_reason)  # type: ignore[arg-type]
     try:
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        if not work.done():
-            work.cancel()
-            await asyncio.gather(work, return_exceptions=True)
-    took = time.monotonic() - began
-    if work.cancelled() and context.abort_reason.done():
-        return StepRecord(step.phase, step.text, "aborted", took, context.abort_reason.result())
-    error = asyncio.CancelledError() if work.cancelled() else work.exception()
+        if not task.done():
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+    elapsed = time.monotonic() - started_at
+    if task.cancelled() and context.abort_reason.done():
+        return StepRecord(step.phase, step.text, "aborted", elapsed, context.abort_reason.result())
+    error = asyncio.CancelledError() if task.cancelled() else task.exception()
     if error is None:
-        return StepRecord(step.phase, step.text, "done", took, work.result() or "")
-    return StepRecord(step.phase, step.text, "failed", took, _reason_of(context, error))
+        return StepRecord(step.phase, step.text, "done", elapsed, task.result() or "")
+    return StepRecord(step.phase, step.text, "failed", elapsed, _reason_of(context, error))
 
 
 def _reason_of(context: DrillContext, error: BaseException) -> str:
@@ -138,10 +138,14 @@ async def _clean(context: DrillContext) -> None:
     """Stops the workers and empties the drill's queue, whatever the outcome was."""
     await context.pool.stop()
     try:
-        left = await clean(context.client, context.queue)
+        leftovers = await clean(context.client, context.queue)
     except PROBLEMS as error:
-        left = [f"queue {context.queue} could not be cleaned ({error}): run quorate drill abort"]
-    context.judge(holds("nothing of the drill is left", "nothing", "; ".join(left) or "nothing"))
+        leftovers = [
+            f"queue {context.queue} could not be cleaned ({error}): run quorate drill abort"
+        ]
+    context.judge(
+        holds("nothing of the drill is left", "nothing", "; ".join(leftovers) or "nothing")
+    )
 
 
 # -- drill registry --------------------------------------------------------------------------------

@@ -64,7 +64,7 @@ async def running_markers(client: Client) -> Sequence[JobView]:
     return (await client.jobs.list(status="pending", name=NAME, tag=TAG)).items
 
 
-async def _forgotten(client: Client) -> set[str]:
+async def _abandoned_queues(client: Client) -> set[str]:
     """Returns the queues of drills that did not clean up and whose marker job has ended. It also
     checks schedules, because anyone may purge the dead letters."""
     expired = {job.queue for job in (await client.dlq.list(name=NAME, limit=500)).items}
@@ -98,7 +98,7 @@ async def end_all(client: Client) -> dict[str, list[str]]:
         with contextlib.suppress(Conflict):  # The job has ended meanwhile.
             await client.jobs.cancel(job.job_id)
         queues.append(job.queue)
-    queues += sorted(await _forgotten(client) - set(queues))
+    queues += sorted(await _abandoned_queues(client) - set(queues))
     for queue in queues:
         await clean(client, queue)
     if queues:  # The workers of a killed drill may still be running.

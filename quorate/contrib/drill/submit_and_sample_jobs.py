@@ -78,9 +78,9 @@ async def stay_in_cell(client: Client) -> str:
     cell, or "" if the cluster has no cells or the key's tenant determines the cell."""
     credentials = client.transport.credentials
     if credentials.key() is not None and not credentials.cell:
-        answer = await client.transport.request("GET", "/v1/access")
-        if not answer.json().get("tenant"):
-            credentials.choose_cell(answer.headers.get(OWN_CELL_HEADER, ""))
+        response = await client.transport.request("GET", "/v1/access")
+        if not response.json().get("tenant"):
+            credentials.choose_cell(response.headers.get(OWN_CELL_HEADER, ""))
     return credentials.cell
 
 
@@ -93,10 +93,10 @@ async def counts(client: Client) -> Counts:
 
 async def fetch(client: Client, ids: Iterable[str]) -> Jobs:
     """Returns jobs as the API's JSON, by id. Unknown jobs are left out."""
-    reads = asyncio.Semaphore(READS_MAX)
+    semaphore = asyncio.Semaphore(READS_MAX)
 
-    async def one(job_id: str) -> tuple[str, dict[str, Any] | None]:
-        async with reads:
+    async def fetch_job(job_id: str) -> tuple[str, dict[str, Any] | None]:
+        async with semaphore:
             try:
                 path = f"/v1/jobs/{job_id}"
                 params = {"consistency": "linearizable"}
@@ -104,32 +104,34 @@ async def fetch(client: Client, ids: Iterable[str]) -> Jobs:
             except NotFound:
                 return job_id, None
 
-    found = await asyncio.gather(*(one(job_id) for job_id in ids))
-    return {job_id: job for job_id, job in found if job is not None}
+    results = await asyncio.gather(*(fetch_job(job_id) for job_id in ids))
+    return {job_id: job for job_id, job in results if job is not None}
 
 
 async def statuses(client: Client, ids: Sequence[str]) -> dict[str, str]:
     """Returns the status of each known job, by id."""
-    found: dict[str, str] = {}
+    status_by_id: dict[str, str] = {}
     for start in range(0, len(ids), ASK_MAX):
         items = await client.jobs.status_many(
             ids[start : start + ASK_MAX], consistency="linearizable"
         )
-        found.update({item.id: item.status for item in items if item.ok and item.status})
-    return found
+        status_by_id.update({item.id: item.status for item in items if item.ok and item.status})
+    return status_by_id
 
 
 async def draw(client: Client, top: int, wanted: int, live_only: bool) -> list[str]:
     """Returns up to `wanted` random ids below `top`, from all queues. `live_only` excludes finished
     jobs."""
-    first = max(1, top - top % IDS_PER_CELL)  # Lower ids belong to other cells.
-    near, far = range(max(first, top - NEAR), top), range(first, top)
-    tried = {str(i) for r in (near, far) for i in random.sample(r, min(len(r), DRAWN // 2))}
-    known = await statuses(client, sorted(tried))
+    min_id = max(1, top - top % IDS_PER_CELL)  # Lower ids belong to other cells.
+    recent_ids, all_ids = range(max(min_id, top - NEAR), top), range(min_id, top)
+    candidates = {
+        str(i) for r in (recent_ids, all_ids) for i in random.sample(r, min(len(r), DRAWN // 2))
+    }
+    status_by_id = await statuses(client, sorted(candidates))
     for status in ("pending", "running"):
         page = await client.jobs.list(status=status, limit=PAGE)
-        known.update({job.job_id: job.status for job in page.items if int(job.job_id) < top})
-    ids = [i for i, status in known.items() if not (live_only and status in FINISHED)]
+        status_by_id.update({job.job_id: job.status for job in page.items if int(job.job_id) < top})
+    ids = [i for i, status in status_by_id.items() if not (live_only and status in FINISHED)]
     return random.sample(ids, min(len(ids), wanted))
 
 
@@ -138,25 +140,25 @@ async def until_status(
 ) -> dict[str, int]:
     """Waits until all jobs have a wanted status or the time is up, and returns counts by status."""
     loop = asyncio.get_running_loop()
-    give_up_at = loop.time() + seconds
+    deadline = loop.time() + seconds
     while True:
-        known = await statuses(client, ids)
-        found = Counter(known.get(job_id, "missing") for job_id in ids)
-        if all(status in wanted for status in found) or loop.time() > give_up_at:
-            return dict(found)
+        status_by_id = await statuses(client, ids)
+        status_counts = Counter(status_by_id.get(job_id, "missing") for job_id in ids)
+        if all(status in wanted for status in status_counts) or loop.time() > deadline:
+            return dict(status_counts)
         await asyncio.sleep(POLL_SECONDS)
 
 
 async def timelines(client: Client, ids: Iterable[str]) -> dict[str, list[dict[str, Any]]]:
     """Returns the events of each job, oldest first."""
-    reads = asyncio.Semaphore(READS_MAX)
+    semaphore = asyncio.Semaphore(READS_MAX)
 
-    async def one(job_id: str) -> tuple[str, list[dict[str, Any]]]:
-        async with reads:
-            answer = await client.transport.json("GET", f"/v1/jobs/{job_id}/timeline")
-            return job_id, list(answer["events"])
+    async def fetch_timeline(job_id: str) -> tuple[str, list[dict[str, Any]]]:
+        async with semaphore:
+            response = await client.transport.json("GET", f"/v1/jobs/{job_id}/timeline")
+            return job_id, list(response["events"])
 
-    return dict(await asyncio.gather(*(one(job_id) for job_id in ids)))
+    return dict(await asyncio.gather(*(fetch_timeline(job_id) for job_id in ids)))
 
 
 class TestJobs:
@@ -182,8 +184,10 @@ class TestJobs:
 
     def _request(self, name: str, payload: Any, options: dict[str, Any]) -> JobRequest:
         # With a queue timeout, the jobs of a killed drill expire by themselves.
-        limit = self._delay if "delay" not in options else 2 * self._delay
-        return job_request(name, payload, {"queue": self._queue, "queue_timeout": limit, **options})
+        queue_timeout = self._delay if "delay" not in options else 2 * self._delay
+        return job_request(
+            name, payload, {"queue": self._queue, "queue_timeout": queue_timeout, **options}
+        )
 
     async def fill(self, running: int, until_file: str) -> None:
         """Creates a schedule and completed, failed, scheduled and running jobs, and waits until
@@ -196,11 +200,11 @@ class TestJobs:
         await self.submit("failed", "drill.fail", list(range(FAILING)), max_retries=0)
         await self.submit("scheduled", "drill.quick", list(range(DELAYED)), delay=self._delay)
         await self.submit("running", "drill.hold", [until_file] * running)
-        wanted = {"completed": "completed", "failed": "failed", "running": "running"}
-        for kind, status in wanted.items():
-            found = await until_status(self._client, self.ids[kind], (status,), 60.0)
-            if set(found) - {status}:
+        status_by_kind = {"completed": "completed", "failed": "failed", "running": "running"}
+        for kind, status in status_by_kind.items():
+            status_counts = await until_status(self._client, self.ids[kind], (status,), 60.0)
+            if set(status_counts) - {status}:
                 raise DrillError(
                     f"the drill's test jobs did not all reach the status {status}; their "
-                    f"statuses are {found}"
+                    f"statuses are {status_counts}"
                 )

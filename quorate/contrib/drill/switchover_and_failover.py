@@ -35,15 +35,15 @@ class Switchover(Failover):
 
     def steps(self) -> Sequence[Step]:
         return (
-            *self._baseline(),
+            *self._baseline_steps(),
             Step("fault", f"switch over to {self.standby}", self.switch),
             Step("recovery", "wait for submissions", self.wait_for_service),
             Step("validation", "check the gaps and the acknowledged jobs", self.check_load),
-            *self._validation(),
+            *self._validation_steps(),
             Step("failback", "switch back to the original region", self.switch_back),
         )
 
-    def _baseline(self) -> Sequence[Step]:
+    def _baseline_steps(self) -> Sequence[Step]:
         return (
             Step("baseline", "check the standby", self.check_standby),
             Step("baseline", "start two workers on the drill's queue", self.start_workers),
@@ -52,7 +52,7 @@ class Switchover(Failover):
             Step("baseline", "run light load without a fault", self.begin_load),
         )
 
-    def _validation(self) -> Sequence[Step]:
+    def _validation_steps(self) -> Sequence[Step]:
         return (
             Step("validation", "compare jobs and counts", self.compare),
             Step("validation", "let the running jobs end", self.release_running_jobs),
@@ -68,14 +68,16 @@ class Switchover(Failover):
         view = await self.client.cluster(consistency="leader")
         regions = view.get("regions") or {}
         if not regions.get("primary") or self.standby not in regions["standby"]:
-            found = ", ".join(regions.get("standby", ())) or "none"
-            raise DrillError(f"{self.standby} is not a standby region; the cluster has: {found}")
-        members = [member for member in view["members"] if member["region"] == self.standby]
-        troubles = [f"{m['id']} is not connected" for m in members if not m["connected"]]
-        troubles += [text for text in view["warnings"] if f" in {self.standby} " in text]
-        if troubles:
+            standby_names = ", ".join(regions.get("standby", ())) or "none"
             raise DrillError(
-                f"the drill cannot start, because the standby region is not ready: {troubles[0]}"
+                f"{self.standby} is not a standby region; the cluster has: {standby_names}"
+            )
+        members = [member for member in view["members"] if member["region"] == self.standby]
+        problems = [f"{m['id']} is not connected" for m in members if not m["connected"]]
+        problems += [text for text in view["warnings"] if f" in {self.standby} " in text]
+        if problems:
+            raise DrillError(
+                f"the drill cannot start, because the standby region is not ready: {problems[0]}"
             )
         self.primary = regions["primary"]
         self.old_members = [m for m in view["members"] if m["region"] == self.primary]
@@ -97,17 +99,17 @@ class Switchover(Failover):
     async def switch_back(self) -> str | None:
         if not self.fault_at:
             return "the cluster was never moved"
-        give_up_at = time.monotonic() + BACK_SECONDS
+        deadline = time.monotonic() + BACK_SECONDS
         while True:
             try:
                 view = await self.client.switch_over(self.primary, BACK_SECONDS)
                 break
             except Conflict:  # The original region may still be catching up.
-                if time.monotonic() > give_up_at:
+                if time.monotonic() > deadline:
                     raise
                 await asyncio.sleep(AGAIN_SECONDS)
-        found = view["regions"]["primary"]
-        self.context.judge(criteria.holds("primary after failback", self.primary, found))
+        primary = view["regions"]["primary"]
+        self.context.judge(criteria.holds("primary after failback", self.primary, primary))
         return f"{view['leader_id']} leads"
 
 
@@ -125,18 +127,18 @@ class RegionFailover(Switchover):
 
     def steps(self) -> Sequence[Step]:
         return (
-            *self._baseline(),
+            *self._baseline_steps(),
             Step("fault", "kill the primary's nodes with the operator's command", self.kill),
             Step("recovery", f"fail over to {self.standby}", self.take_over),
             Step("recovery", "wait for submissions", self.wait_for_service),
             Step("validation", "measure the recovery time and point", self.check_load),
-            *self._validation(),
+            *self._validation_steps(),
             Step("failback", "bring the old nodes back, and switch back", self.fail_back),
         )
 
-    async def _run_for_old_members(self, name: str, words: Sequence[str]) -> None:
+    async def _run_for_old_members(self, name: str, argv: Sequence[str]) -> None:
         log = self.context.folder / f"{name}-command.log"
-        commands = [Command([*words, m["id"], m["http"] or ""], log) for m in self.old_members]
+        commands = [Command([*argv, m["id"], m["http"] or ""], log) for m in self.old_members]
         for command in commands:
             await command.done()
 
@@ -146,33 +148,46 @@ class RegionFailover(Switchover):
         return ", ".join(member["id"] for member in self.old_members)
 
     async def take_over(self) -> str | None:
-        found = await self.client.fail_over(self.standby)
+        result = await self.client.fail_over(self.standby)
         self.has_failed_over = True
         self.context.report.notes.append(
-            f"Writes after {found['replicated_until']} may be lost. Run `quorate cluster lost` on "
+            f"Writes after {result['replicated_until']} may be lost. Run `quorate cluster lost` on "
             "the old nodes' data folders."
             + " The lease is off; set it again."
-            * found["lease_lifted"]
+            * result["lease_lifted"]
         )
-        return f"generation {found['failover']['generation']}"
+        return f"generation {result['failover']['generation']}"
 
     async def check_load(self) -> str | None:
         report, judge, acks = self.context.report, self.context.judge, self.load.acks
         report.rto_seconds = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
         report.rto_of = "longest time without an accepted submission"
         judge(criteria.within("RTO", report.rto_seconds, self.rto_goal))
-        known = await submit_and_sample_jobs.statuses(self.client, [ack.job_id for ack in acks])
-        lost = [ack.at for ack in acks if ack.job_id not in known]
-        kept = [ack.at for ack in acks if ack.job_id in known and lost and ack.at < lost[0]]
-        report.rpo_jobs = len(lost)
-        report.rpo_seconds = lost[-1] - (kept or lost)[-1 if kept else 0] if lost else 0.0
+        statuses = await submit_and_sample_jobs.statuses(self.client, [ack.job_id for ack in acks])
+        lost_ack_times = [ack.at for ack in acks if ack.job_id not in statuses]
+        surviving_ack_times = [
+            ack.at
+            for ack in acks
+            if ack.job_id in statuses and lost_ack_times and ack.at < lost_ack_times[0]
+        ]
+        report.rpo_jobs = len(lost_ack_times)
+        report.rpo_seconds = (
+            lost_ack_times[-1]
+            - (surviving_ack_times or lost_ack_times)[-1 if surviving_ack_times else 0]
+            if lost_ack_times
+            else 0.0
+        )
         goal = self.context.options.rpo_seconds or RPO_SECONDS
         judge(criteria.within("RPO", report.rpo_seconds, goal))
         judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
-        ended = await submit_and_sample_jobs.until_status(
-            self.client, [*known], ("completed",), BACK_SECONDS
+        status_counts = await submit_and_sample_jobs.until_status(
+            self.client, [*statuses], ("completed",), BACK_SECONDS
         )
-        judge(criteria.same_counts("surviving jobs of the load", {"completed": len(known)}, ended))
+        judge(
+            criteria.same_counts(
+                "surviving jobs of the load", {"completed": len(statuses)}, status_counts
+            )
+        )
         return None
 
     async def fail_back(self) -> str | None:

@@ -23,7 +23,7 @@ POLL_PARENT_SECONDS = 1.0
 app = Scheduler()
 
 
-def _end_with(drill_pid: int) -> None:
+def _exit_with_parent(drill_pid: int) -> None:
     """Stops this worker when the drill's process exits, since a killed drill cannot do that."""
     while os.getppid() == drill_pid:
         time.sleep(POLL_PARENT_SECONDS)
@@ -31,7 +31,7 @@ def _end_with(drill_pid: int) -> None:
 
 
 if JOURNAL_VARIABLE in os.environ:  # Only in a drill's worker.
-    threading.Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
+    threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
 
 
 @app.task(name="drill.quick")

@@ -45,12 +45,12 @@ def read(file: Path) -> list[Run]:
     runs: list[Run] = []
     open_runs: dict[tuple[str, int, str], Run] = {}
     for line in file.read_text().splitlines() if file.exists() else ():
-        event, at, pid, job_id, attempt, *outcome = line.split()
+        event, timestamp, pid, job_id, attempt, *outcome = line.split()
         key = (job_id, int(attempt), worker_of(int(pid)))
         if event == "begin":
-            open_runs[key] = Run(*key, begun_s=float(at))
+            open_runs[key] = Run(*key, begun_s=float(timestamp))
             runs.append(open_runs[key])
         elif key in open_runs:
             run = open_runs.pop(key)
-            run.ended_s, run.outcome = float(at), " ".join(outcome)
+            run.ended_s, run.outcome = float(timestamp), " ".join(outcome)
     return runs

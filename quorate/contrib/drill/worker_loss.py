@@ -54,42 +54,53 @@ class WorkerLoss(Drill):
         return f"pid {self.victim.pid} with {len(self.held)} jobs"
 
     async def wait(self) -> str | None:
-        give_up_at = self.killed_at + max(self.rto_goal, 1.0)
-        again = self._restart_times()
-        while again.keys() != self.held and time.monotonic() < give_up_at:
+        deadline = self.killed_at + max(self.rto_goal, 1.0)
+        restart_times = self._restart_times()
+        while restart_times.keys() != self.held and time.monotonic() < deadline:
             await asyncio.sleep(POLL_SECONDS)
-            again = self._restart_times()
-        found = max(again.values()) - self.killed_at if again.keys() == self.held else None
+            restart_times = self._restart_times()
+        recovery_seconds = (
+            max(restart_times.values()) - self.killed_at
+            if restart_times.keys() == self.held
+            else None
+        )
         report = self.context.report
-        report.rto_seconds, report.rto_of = found, "from the kill until all its jobs ran again"
-        self.context.judge(criteria.within("RTO", found, self.rto_goal))
-        return f"{len(again)} of {len(self.held)} jobs run again"
+        report.rto_seconds, report.rto_of = (
+            recovery_seconds,
+            "from the kill until all its jobs ran again",
+        )
+        self.context.judge(criteria.within("RTO", recovery_seconds, self.rto_goal))
+        return f"{len(restart_times)} of {len(self.held)} jobs run again"
 
     def _restart_times(self) -> dict[str, float]:
         """Maps each job of the killed worker to its start time on another worker."""
-        began: dict[str, float] = {}
+        start_times: dict[str, float] = {}
         for run in self.context.pool.runs():
             if run.job_id in self.held and run.worker != worker_of(self.victim.pid):
-                began.setdefault(run.job_id, run.begun_s)
-        return began
+                start_times.setdefault(run.job_id, run.begun_s)
+        return start_times
 
     @property
     def touched(self) -> set[str]:
         return set(self.held)
 
     async def check_ends(self) -> str | None:
-        batch, judge = self.context.test_jobs, self.context.judge
-        ids = [i for kind in ("completed", "failed", "running") for i in batch.ids[kind]]
+        test_jobs, judge = self.context.test_jobs, self.context.judge
+        ids = [i for kind in ("completed", "failed", "running") for i in test_jobs.ids[kind]]
         judge(criteria.ended_once("ends", await submit_and_sample_jobs.timelines(self.client, ids)))
-        now = await submit_and_sample_jobs.fetch(self.client, batch.ids["running"])
-        attempts = {str(job["attempt"]) for i, job in now.items() if i in self.held}
-        rest = {str(job["attempt"]) for i, job in now.items() if i not in self.held}
+        jobs = await submit_and_sample_jobs.fetch(self.client, test_jobs.ids["running"])
+        attempts = {str(job["attempt"]) for i, job in jobs.items() if i in self.held}
+        other_attempts = {str(job["attempt"]) for i, job in jobs.items() if i not in self.held}
         judge(criteria.holds("attempts of the dead worker's jobs", "2", ", ".join(attempts)))
-        if rest:
-            judge(criteria.holds("attempts of the other jobs that ran", "1", ", ".join(rest)))
-        known = await submit_and_sample_jobs.statuses(self.client, batch.all_ids)
-        self.context.report.rpo_jobs = len(set(batch.all_ids) - set(known))
-        judge(criteria.nothing_lost("RPO", batch.all_ids, known))
+        if other_attempts:
+            judge(
+                criteria.holds(
+                    "attempts of the other jobs that ran", "1", ", ".join(other_attempts)
+                )
+            )
+        statuses = await submit_and_sample_jobs.statuses(self.client, test_jobs.all_ids)
+        self.context.report.rpo_jobs = len(set(test_jobs.all_ids) - set(statuses))
+        judge(criteria.nothing_lost("RPO", test_jobs.all_ids, statuses))
         return None
 
     async def replace(self) -> str | None:

@@ -22,15 +22,15 @@ KEY_VARIABLES = ("QUORATE_KEY", "QUORATE_KEY_FILE")
 
 def environment(**more: str) -> Mapping[str, str]:
     """Returns our environment without the QUORATE_ variables, plus `more`."""
-    kept = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
-    return {**kept, "PYTHONUNBUFFERED": "1", **more}
+    inherited = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
+    return {**inherited, "PYTHONUNBUFFERED": "1", **more}
 
 
 class WorkerPool:
     """The worker processes of one queue. Their logs and the attempt log are in `folder`."""
 
     def __init__(self, folder: Path, nodes: Sequence[str], queue: str, cell: str = "") -> None:
-        self._journal = folder / "journal"
+        self._attempt_log = folder / "journal"
         self._folder = folder
         self._nodes = nodes
         self._queue = queue
@@ -40,8 +40,8 @@ class WorkerPool:
     async def start_workers(self, count: int) -> None:
         """Starts workers and waits until they are serving. Raises DrillError if one fails to
         start."""
-        began = [await self._start(len(self.workers) + 1) for _ in range(count)]
-        await asyncio.gather(*map(self._until_serving, began))
+        new_workers = [await self._start(len(self.workers) + 1) for _ in range(count)]
+        await asyncio.gather(*map(self._until_serving, new_workers))
 
     async def _start(self, number: int) -> ChildProcess:
         name = f"{self._queue}-{number}"
@@ -52,7 +52,8 @@ class WorkerPool:
         keys = {name: os.environ[name] for name in KEY_VARIABLES if name in os.environ}
         keys |= {"QUORATE_CELL": self._cell} if self._cell else {}
         env = environment(
-            **keys, **{JOURNAL_VARIABLE: str(self._journal), "QUORATE_NODES": ",".join(self._nodes)}
+            **keys,
+            **{JOURNAL_VARIABLE: str(self._attempt_log), "QUORATE_NODES": ",".join(self._nodes)},
         )
         worker = ChildProcess(name, argv, self._folder, env)
         await worker.start()
@@ -61,15 +62,15 @@ class WorkerPool:
 
     async def _until_serving(self, worker: ChildProcess) -> None:
         loop = asyncio.get_running_loop()
-        give_up_at = loop.time() + REGISTER_SECONDS
+        deadline = loop.time() + REGISTER_SECONDS
         while " is connected to the node " not in worker.log_text():
-            if not worker.is_running or loop.time() > give_up_at:
+            if not worker.is_running or loop.time() > deadline:
                 raise DrillError(f"a worker of the drill did not start: {worker.last_words()}")
             await asyncio.sleep(POLL_SECONDS)
 
     def runs(self) -> list[Run]:
         """Returns the executions recorded in the attempt log, in start order."""
-        return journal.read(self._journal)
+        return journal.read(self._attempt_log)
 
     def running_on(self, worker: ChildProcess) -> set[str]:
         """Returns the ids of the jobs that the worker has started and not finished."""

@@ -152,66 +152,73 @@ async def run(
     outcome = incarnation.outcome
     if outcome is None:
         if incarnation.begun is not None and incarnation.begun.where != engine.where:
-            outcome = _missed(context, incarnation.begun.where, engine.where)
+            outcome = _defer_to_other_worker(context, incarnation.begun.where, engine.where)
         else:
-            begun = await incarnation.begin(engine.where)
+            start_record = await incarnation.begin(engine.where)
             transcript = Transcript(
                 context,
                 incarnation.number,
-                begun.mark,
+                start_record.mark,
                 incarnation.logged,
                 needs_result=needs_result,
             )
-            outcome = await _watch(context, engine, begun, transcript, payload, grace_seconds)
+            outcome = await _watch(
+                context, engine, start_record, transcript, payload, grace_seconds
+            )
         await incarnation.end(outcome)
     if incarnation.begun is not None and incarnation.begun.where == engine.where:
         await _remove_ended(engine, incarnation.begun.name)
-    return _given(outcome)
+    return _output_or_raise(outcome)
 
 
-def _missed(context: Context, there: str, here: str) -> Outcome:
+def _defer_to_other_worker(context: Context, job_engine: str, worker_engine: str) -> Outcome:
     """Defers a job whose work runs on an engine that this worker does not use.
 
     Returns a failed outcome once the job has waited ELSEWHERE_SECONDS for a suitable worker.
     """
-    place, now = place_of(context), time.time()
-    place.missed_at = place.missed_at or now
-    if now - place.missed_at < ELSEWHERE_SECONDS:
-        context.checkpoint(msgspec.to_builtins(place))
+    checkpoint, now = place_of(context), time.time()
+    checkpoint.missed_at = checkpoint.missed_at or now
+    if now - checkpoint.missed_at < ELSEWHERE_SECONDS:
+        context.checkpoint(msgspec.to_builtins(checkpoint))
         message = (
-            f"The job runs on {there}, but this worker uses {here}. Waiting for another worker."
+            f"The job runs on {job_engine}, but this worker uses {worker_engine}. Waiting for "
+            "another worker."
         )
         raise RetryLater(ELSEWHERE_PAUSE_SECONDS, message)
     return Outcome(
-        error=f"The job was running on {there}, and no worker for that engine took it over within "
-        f"{ELSEWHERE_SECONDS:g} s. Start a worker there."
+        error=f"The job was running on {job_engine}, and no worker for that engine took it "
+        f"over within {ELSEWHERE_SECONDS:g} s. Start a worker there."
     )
 
 
 async def _watch(
     context: Context,
     engine: Engine,
-    begun: StartRecord,
+    start_record: StartRecord,
     transcript: Transcript,
     payload: Any,
     grace_seconds: float,
 ) -> Outcome:
-    environment = await _environment(context, begun.mark, payload, transcript.own)
+    environment = await _environment(context, start_record.mark, payload, transcript.own)
     starting = asyncio.ensure_future(
-        retry_while_unavailable(partial(engine.start, begun.name, environment))
+        retry_while_unavailable(partial(engine.start, start_record.name, environment))
     )
     try:
         await asyncio.wait((starting,))  # `shield` logs errors that come after a cancellation
         if starting.result():
             transcript.reset()
-        ended = await retry_while_unavailable(_Follower(engine, begun.name, transcript).follow)
+        ended = await retry_while_unavailable(
+            _Follower(engine, start_record.name, transcript).follow
+        )
         return transcript.outcome(
             ended.exit_code, ended.reason, retry=ended.retry, log_error=ended.log_error
         )
     except asyncio.CancelledError:
         if context.stop_reason in ("cancelled", "timeout"):  # Otherwise another attempt adopts it.
             grace_seconds = min(grace_seconds, GRACE_SECONDS_MAX)
-            await _run_shielded(_end(engine, begun.name, starting, grace_seconds))
+            await _run_shielded(
+                _stop_and_remove(engine, start_record.name, starting, grace_seconds)
+            )
         raise
     finally:
         starting.cancel()
@@ -225,14 +232,14 @@ class _Follower:
         self._engine = engine
         self._name = name
         self._transcript = transcript
-        self._give_up_at: float | None = None  # Set while the log is unreadable.
+        self._deadline: float | None = None  # Set while the log is unreadable.
 
     async def follow(self) -> Ended:
         engine, transcript = self._engine, self._transcript
         while True:
             try:
                 async for line in engine.lines(self._name, transcript.place):
-                    self._give_up_at = None
+                    self._deadline = None
                     transcript.take(
                         line.text, line.place, is_error=line.is_error, is_restart=line.is_restart
                     )
@@ -247,14 +254,14 @@ class _Follower:
 
     def _has_waited_enough(self, error: LogUnreadable) -> bool:
         now = asyncio.get_running_loop().time()
-        if self._give_up_at is None:
-            self._give_up_at = now + UNAVAILABLE_SECONDS
+        if self._deadline is None:
+            self._deadline = now + UNAVAILABLE_SECONDS
             logger.warning(
                 "Cannot read the log of %s from its external engine, retrying: %s",
                 self._name,
                 error,
             )
-        return now > self._give_up_at
+        return now > self._deadline
 
 
 async def retry_while_unavailable(call: Callable[[], Awaitable[T]]) -> T:
@@ -262,21 +269,21 @@ async def retry_while_unavailable(call: Callable[[], Awaitable[T]]) -> T:
 
     Deferring uses no retry. The work continues, and another worker may reach the engine."""
     loop = asyncio.get_running_loop()
-    away_since = 0.0
+    unavailable_since = 0.0
     while True:
-        began = loop.time()
+        call_started_at = loop.time()
         try:
             return await call()
         except EngineUnavailable as error:
             now = loop.time()
-            if not away_since or now - began > STEADY_SECONDS:
-                away_since = now
+            if not unavailable_since or now - call_started_at > STEADY_SECONDS:
+                unavailable_since = now
                 logger.warning(
                     "A job's external engine (Docker, Kubernetes, Ray or Dask) is unavailable, "
                     "retrying: %s",
                     error,
                 )
-            if now - away_since > UNAVAILABLE_SECONDS:
+            if now - unavailable_since > UNAVAILABLE_SECONDS:
                 raise RetryLater(UNAVAILABLE_DEFER_SECONDS, str(error)) from None
         await asyncio.sleep(PAUSE_SECONDS)
 
@@ -289,7 +296,7 @@ async def _run_shielded(work: Coroutine[Any, Any, None]) -> None:
             await asyncio.wait((task,))
 
 
-async def _end(
+async def _stop_and_remove(
     engine: Engine, name: str, starting: asyncio.Future[bool], grace_seconds: float
 ) -> None:
     """Stops and removes the work. It first waits for a pending start, which could otherwise create
@@ -314,15 +321,15 @@ async def _remove(engine: Engine, name: str) -> None:
         )
 
 
-_removing: set[asyncio.Task[None]] = set()  # The event loop holds only weak references.
+_removal_tasks: set[asyncio.Task[None]] = set()  # The event loop holds only weak references.
 
 
 async def _remove_ended(engine: Engine, name: str) -> None:
     """Removes ended work in the background. The job waits only if too many removals are pending."""
     task = asyncio.get_running_loop().create_task(_remove(engine, name))
-    _removing.add(task)
-    task.add_done_callback(_removing.discard)
-    if len(_removing) > REMOVING_MAX:
+    _removal_tasks.add(task)
+    task.add_done_callback(_removal_tasks.discard)
+    if len(_removal_tasks) > REMOVING_MAX:
         await asyncio.wait((task,))
 
 
@@ -331,8 +338,8 @@ async def wait_removed() -> None:
     worker removes any work that remains.
     """
     loop = asyncio.get_running_loop()
-    if ours := [task for task in _removing if task.get_loop() is loop]:
-        await asyncio.wait(ours, timeout=LEAVE_SECONDS)
+    if removals := [task for task in _removal_tasks if task.get_loop() is loop]:
+        await asyncio.wait(removals, timeout=LEAVE_SECONDS)
 
 
 async def _environment(
@@ -364,15 +371,15 @@ async def _environment(
     return environment
 
 
-def _given(outcome: Outcome) -> Any:
+def _output_or_raise(outcome: Outcome) -> Any:
     if not outcome.error:
         return outcome.output
     if outcome.postpones:
         raise RetryLater(float(outcome.retry), outcome.error)
-    kind: type[Exception] = WorkFailed if outcome.retry else WorkRefused
+    error_class: type[Exception] = WorkFailed if outcome.retry else WorkRefused
     if outcome.error_type.isidentifier():  # Show the program's own exception type.
-        kind = type(outcome.error_type, (kind,), {})
-    error = kind(outcome.error)
+        error_class = type(outcome.error_type, (error_class,), {})
+    error = error_class(outcome.error)
     if outcome.retry is not True and outcome.retry is not False:
         error.retry_after_seconds = outcome.retry  # type: ignore[attr-defined]
     raise error

@@ -103,13 +103,13 @@ class Incarnation:
     @classmethod
     async def of(cls, context: Context) -> Incarnation:
         incarnation = cls(context)
-        saved = await incarnation._read()
-        while (found := saved.get(_key(incarnation.number))) is not None:
-            incarnation.begun = msgspec.json.decode(found.result, type=StartRecord)
-            ended = saved.get(_key(incarnation.number, "end"))
-            if ended is None:
+        steps = await incarnation._read()
+        while (start_step := steps.get(_key(incarnation.number))) is not None:
+            incarnation.begun = msgspec.json.decode(start_step.result, type=StartRecord)
+            end_step = steps.get(_key(incarnation.number, "end"))
+            if end_step is None:
                 break
-            incarnation.outcome = msgspec.json.decode(ended.result, type=Outcome)
+            incarnation.outcome = msgspec.json.decode(end_step.result, type=Outcome)
             if incarnation._is_unreported(incarnation.outcome):
                 break
             incarnation.number, incarnation.begun, incarnation.outcome = (
@@ -120,10 +120,10 @@ class Incarnation:
         return incarnation
 
     async def _read(self) -> dict[bytes, StepView]:
-        answer = await self._records.read()
-        self._restarts = answer.restarts
-        self._created_at, self.logged = answer.created_at, answer.logged
-        return {msgspec.json.encode(item.name): item for item in answer.items}
+        response = await self._records.read()
+        self._restarts = response.restarts
+        self._created_at, self.logged = response.created_at, response.logged
+        return {msgspec.json.encode(item.name): item for item in response.items}
 
     def _is_unreported(self, outcome: Outcome) -> bool:
         reported = outcome.failures, outcome.restarts

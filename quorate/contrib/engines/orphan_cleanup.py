@@ -64,7 +64,7 @@ class OrphanCleaner:
     def __init__(self, executor: Delegated, transport: Transport) -> None:
         self._executor = executor
         self._transport = transport
-        self._before = set[str]()  # The orphans that the previous full check found.
+        self._previous_orphans = set[str]()  # The orphans that the previous full check found.
 
     async def sweep(self, *, include_earlier_runs: bool) -> None:
         """Removes the work of finished jobs from the engine.
@@ -72,20 +72,20 @@ class OrphanCleaner:
         With `include_earlier_runs`, also removes the work of earlier runs of live jobs. Such work
         is removed only when a second sweep finds it, because a worker may still be stopping it.
         """
-        staying = self._executor.staying
-        found = [name for name in map(Name.read, await self._executor.left()) if name is not None]
-        found = [name for name in found if name.job_number not in staying]
-        ended, over = await self._ended(found), set[str]()
-        for name in found:
-            if name.job_number in ended:
-                if await self._is_over(name):
+        monitored = self._executor.staying
+        names = [name for name in map(Name.read, await self._executor.left()) if name is not None]
+        names = [name for name in names if name.job_number not in monitored]
+        finished_jobs, obsolete = await self._finished_jobs(names), set[str]()
+        for name in names:
+            if name.job_number in finished_jobs:
+                if await self._has_stopped(name):
                     await self._remove(name.text)
-            elif include_earlier_runs and await self._is_past(name):
-                over.add(name.text)
+            elif include_earlier_runs and await self._is_earlier_run(name):
+                obsolete.add(name.text)
         if include_earlier_runs:
-            for text in over & self._before:
+            for text in obsolete & self._previous_orphans:
                 await self._remove(text)
-            self._before = over - self._before
+            self._previous_orphans = obsolete - self._previous_orphans
 
     async def _remove(self, text: str) -> None:
         logger.info(
@@ -94,37 +94,37 @@ class OrphanCleaner:
         )
         await self._executor.discard(text)
 
-    async def _ended(self, names: list[Name]) -> set[int]:
+    async def _finished_jobs(self, names: list[Name]) -> set[int]:
         """Returns the ids of the finished jobs among the jobs that these names belong to."""
-        ids, over = [*dict.fromkeys(str(name.job_number) for name in names)], set[int]()
-        for at in range(0, len(ids), IDS_MAX):
-            body = msgspec.json.encode({"ids": ids[at : at + IDS_MAX]})
-            answer = await self._transport.request("POST", "/v1/jobs/status", body)
-            items = read(answer.body, BulkAnswer).items
-            over |= {int(item.id) for item in items if item.status in FINISHED}
-        return over
+        ids, finished = [*dict.fromkeys(str(name.job_number) for name in names)], set[int]()
+        for offset in range(0, len(ids), IDS_MAX):
+            body = msgspec.json.encode({"ids": ids[offset : offset + IDS_MAX]})
+            response = await self._transport.request("POST", "/v1/jobs/status", body)
+            items = read(response.body, BulkAnswer).items
+            finished |= {int(item.id) for item in items if item.status in FINISHED}
+        return finished
 
     async def _steps(self, name: Name) -> StepsAnswer | None:
         """Returns the job's steps, or None if the job no longer exists or belongs to another
         cluster."""
         try:
-            answer = await self._transport.request("GET", f"/v1/jobs/{name.job_number}/steps")
+            response = await self._transport.request("GET", f"/v1/jobs/{name.job_number}/steps")
         except NotFound:
             return None
-        steps = read(answer.body, StepsAnswer)
+        steps = read(response.body, StepsAnswer)
         is_ours = steps.created_at and name.mark == job_mark(name.job_number, steps.created_at)
         return steps if is_ours else None
 
-    async def _is_over(self, name: Name) -> bool:
+    async def _has_stopped(self, name: Name) -> bool:
         steps = await self._steps(name)
         return steps is not None and not steps.is_stopping
 
-    async def _is_past(self, name: Name) -> bool:
+    async def _is_earlier_run(self, name: Name) -> bool:
         steps = await self._steps(name)
         if steps is None:
             return False
         saved = {msgspec.json.encode(each.name): each for each in steps.items}
-        begun = saved.get(name.key())
-        if name.key("end") in saved or begun is None:
+        start_step = saved.get(name.key())
+        if name.key("end") in saved or start_step is None:
             return True
-        return msgspec.json.decode(begun.result, type=StartRecord).name != name.text
+        return msgspec.json.decode(start_step.result, type=StartRecord).name != name.text

@@ -53,7 +53,7 @@ class Place(msgspec.Struct, omit_defaults=True):
     has_result: bool = False  # The program has reported a result.
 
 
-class _Kept(NamedTuple):
+class _RereadLine(NamedTuple):
     place: str
     size: int
 
@@ -108,63 +108,71 @@ class Transcript:
         self._needs_result = needs_result
         self._mark = mark
         self._context = context
-        left = place_of(context)
-        self._at = Place(run, own=left.own)
-        if left.run == run:
-            before = left.shown if left.by in logged else left.before
-            self._at = msgspec.structs.replace(left, missed_at=0.0, before=before)
-        self._at.by = context.attempt
-        self.place = self._at.after + self._at.after_rest  # After the last line that was read.
-        self._hidden = self._at.before  # Coming lines that earlier attempts have already shown.
-        self._expected = self._at.first  # Empty once this attempt has read a line.
-        self._closing_sum: int | None = None  # The result's checksum in the closing line.
-        self._again: deque[_Kept] = deque()
-        self._again_chars = 0
-        self._uncounted = 0
+        previous = place_of(context)
+        self._checkpoint = Place(run, own=previous.own)
+        if previous.run == run:
+            already_shown = previous.shown if previous.by in logged else previous.before
+            self._checkpoint = msgspec.structs.replace(
+                previous, missed_at=0.0, before=already_shown
+            )
+        self._checkpoint.by = context.attempt
+        self.place = (
+            self._checkpoint.after + self._checkpoint.after_rest
+        )  # After the last line that was read.
+        self._lines_to_hide = (
+            self._checkpoint.before
+        )  # Coming lines that earlier attempts have already shown.
+        self._expected_position = self._checkpoint.first  # Empty once this attempt has read a line.
+        self._closing_checksum: int | None = None  # The result's checksum in the closing line.
+        self._reread_lines: deque[_RereadLine] = deque()
+        self._reread_chars = 0
+        self._untracked_lines = 0
         self._parser = MessageParser(mark)
         self._reported: dict[str, Any] = {}  # The result or the failure.
         self._out, self._err = Tail(), Tail()
         self._lines: list[str] = []  # Not yet sent to the cluster.
         self._timer: asyncio.TimerHandle | None = None
-        self._next_at = 0.0
-        if self._at.progress is not None:
-            context.progress(*self._at.progress)
+        self._next_flush_at = 0.0
+        if self._checkpoint.progress is not None:
+            context.progress(*self._checkpoint.progress)
 
     @property
     def own(self) -> Any:
         """The program's own checkpoint, which the next run receives."""
-        return self._at.own
+        return self._checkpoint.own
 
     @property
     def is_closed(self) -> bool:
         """Whether the program's closing line and the result that it refers to have arrived."""
-        return self._closing_sum in self._parser.result_sums
+        return self._closing_checksum in self._parser.result_sums
 
     def reset(self) -> None:
         """Starts from the beginning of the log, because the work has just been created."""
-        self._at = Place(self._at.run, own=self._at.own, by=self._at.by)
-        self.place, self._hidden, self._expected = "", 0, ""
-        self._change()
+        self._checkpoint = Place(
+            self._checkpoint.run, own=self._checkpoint.own, by=self._checkpoint.by
+        )
+        self.place, self._lines_to_hide, self._expected_position = "", 0, ""
+        self._schedule_flush()
 
     def _restart(self) -> None:
         """Forgets the output of a program that the engine has interrupted and started again."""
         self._parser, self._reported = MessageParser(self._mark), {}
         self._out, self._err = Tail(), Tail()
-        self._closing_sum = None
-        self._at.has_result = False
+        self._closing_checksum = None
+        self._checkpoint.has_result = False
 
     def take(
         self, text: str, place: str, *, is_error: bool = False, is_restart: bool = False
     ) -> None:
         """Processes the next line of the log."""
-        if self._expected and place != self._expected:
+        if self._expected_position and place != self._expected_position:
             # The lines that earlier attempts have shown will not come again, so hide none.
-            self._hidden = self._at.before = 0
+            self._lines_to_hide = self._checkpoint.before = 0
             self._lines.append(GAP_NOTICE)
-        self._expected = ""
+        self._expected_position = ""
         shown, message = self._parser.read(text)
-        is_hidden = self._hidden > 0
-        self._hidden -= is_hidden
+        is_hidden = self._lines_to_hide > 0
+        self._lines_to_hide -= is_hidden
         self.place = place
         if shown is not None:
             (self._err if is_error else self._out).add(shown)
@@ -173,66 +181,70 @@ class Transcript:
         if is_restart:
             self._restart()
         self._handle(message, is_hidden=is_hidden)
-        self._keep(place, len(shown or "") + 1)  # Protocol messages do not count as output.
+        self._track_line(place, len(shown or "") + 1)  # Protocol messages do not count as output.
         if not is_hidden:
-            self._change()
+            self._schedule_flush()
 
     def _handle(self, report: Mapping[str, Any], *, is_hidden: bool) -> None:
-        for what, value in report.items():
-            if what in ("result", "failure"):
-                self._reported[what] = value
-                self._at.has_result |= what == "result"
-            elif what == "closed":
-                self._closing_sum = value
-                self._at.has_result = True
-            elif what == "progress" and not is_hidden:
+        for message_type, value in report.items():
+            if message_type in ("result", "failure"):
+                self._reported[message_type] = value
+                self._checkpoint.has_result |= message_type == "result"
+            elif message_type == "closed":
+                self._closing_checksum = value
+                self._checkpoint.has_result = True
+            elif message_type == "progress" and not is_hidden:
                 fraction, message = value
-                self._at.progress = fraction, message
+                self._checkpoint.progress = fraction, message
                 self._context.progress(fraction, message)
-            elif what == "checkpoint" and not is_hidden:
-                self._at.own = value
-            elif what == "used":
+            elif message_type == "checkpoint" and not is_hidden:
+                self._checkpoint.own = value
+            elif message_type == "used":
                 self._context.used(*value)
 
-    def _keep(self, place: str, size: int) -> None:
+    def _track_line(self, position: str, size: int) -> None:
         """Moves the resume position past the lines that a later attempt will not need."""
-        if self._uncounted or len(self._again) >= AGAIN_LINES:
-            self._uncounted += 1
+        if self._untracked_lines or len(self._reread_lines) >= AGAIN_LINES:
+            self._untracked_lines += 1
             return
-        self._again.append(_Kept(place, size))
-        self._again_chars += size
-        if self._reported or self._at.has_result or self._parser.is_unfinished:
+        self._reread_lines.append(_RereadLine(position, size))
+        self._reread_chars += size
+        if self._reported or self._checkpoint.has_result or self._parser.is_unfinished:
             return
-        while self._again_chars > AGAIN_CHARS:
-            passed, size = self._again.popleft()
-            self._at.after, at, rest = passed.partition("@")
-            self._at.after_rest = at + rest
-            self._again_chars -= size
-            self._at.before -= self._at.before > 0
+        while self._reread_chars > AGAIN_CHARS:
+            passed_position, size = self._reread_lines.popleft()
+            self._checkpoint.after, at, rest = passed_position.partition("@")
+            self._checkpoint.after_rest = at + rest
+            self._reread_chars -= size
+            self._checkpoint.before -= self._checkpoint.before > 0
 
     # -- reporting -------------------------------------------------------------------------------
 
-    def _change(self) -> None:
+    def _schedule_flush(self) -> None:
         if self._timer is None:
             loop = asyncio.get_running_loop()
-            at = max(self._next_at, loop.time() + FIRST_SECONDS)
+            at = max(self._next_flush_at, loop.time() + FIRST_SECONDS)
             self._timer = loop.call_at(at, self._flush)
 
     def _flush(self) -> None:
         self._timer = None
         now = asyncio.get_running_loop().time()  # All jobs of a worker report at the same time.
-        self._next_at = (now // INTERVAL_SECONDS + 1) * INTERVAL_SECONDS
+        self._next_flush_at = (now // INTERVAL_SECONDS + 1) * INTERVAL_SECONDS
         lines, self._lines = self._lines, []
         if lines:
             self._context.log("\n".join(lines))
-        self._at.shown = len(self._again) + self._uncounted + self._hidden
-        self._at.first = self._again[0].place if self._again else self._expected
+        self._checkpoint.shown = (
+            len(self._reread_lines) + self._untracked_lines + self._lines_to_hide
+        )
+        self._checkpoint.first = (
+            self._reread_lines[0].place if self._reread_lines else self._expected_position
+        )
         try:
-            self._context.checkpoint(msgspec.to_builtins(self._at))
+            self._context.checkpoint(msgspec.to_builtins(self._checkpoint))
         except CheckpointTooLarge as error:
             self._context.log(f"[quorate: the program's checkpoint was not saved: {error}]")
-            self._at.own = None
-            self._context.checkpoint(msgspec.to_builtins(self._at))
+            self._checkpoint.own = None
+            self._context.checkpoint(msgspec.to_builtins(self._checkpoint))
         self._context.hurry_checkpoint()
 
     def close(self) -> None:
@@ -247,21 +259,23 @@ class Transcript:
         """Returns the program's outcome. A reported result or failure counts only if it agrees with
         how the program ended."""
         if not exit_code and not reason:
-            if why := self._why_result_is_unknown(log_error):
-                return Outcome(error=f"The program exited with code 0, but {why}")
+            if problem := self._why_result_is_unknown(log_error):
+                return Outcome(error=f"The program exited with code 0, but {problem}")
             if "result" in self._reported:
                 return Outcome(output=self._reported["result"])
             output = {"exit_code": 0, "stdout": self._out.text(), "stderr": self._err.text()}
             return Outcome(output=output)
         if "failure" in self._reported and not reason:
-            kind, message, again, postpones = self._reported["failure"]
-            text = message or kind or "The program reported a failure."
-            return Outcome(error=text, error_type=kind, retry=again, postpones=postpones)
+            error_type, message, failure_retry, postpones = self._reported["failure"]
+            text = message or error_type or "The program reported a failure."
+            return Outcome(
+                error=text, error_type=error_type, retry=failure_retry, postpones=postpones
+            )
         text = reason or f"The program ended with exit code {exit_code}"
         if log_error and not reason:
             return Outcome(error=f"{text}, and its log cannot be read: {log_error}", retry=retry)
-        last = self._err.last() or self._out.last()
-        return Outcome(error=f"{text}: {last}" if last else text, retry=retry)
+        last_line = self._err.last() or self._out.last()
+        return Outcome(error=f"{text}: {last_line}" if last_line else text, retry=retry)
 
     def _why_result_is_unknown(self, log_error: str) -> str:
         """Returns why the result is unknown, or an empty string if the log shows reliably what the
@@ -270,13 +284,15 @@ class Transcript:
             return ""
         if log_error:
             return f"its log cannot be read, so its result is unknown: {log_error}"
-        is_missing = "result" not in self._reported and (self._at.has_result or self._needs_result)
-        if is_missing or self._closing_sum is not None or self._parser.has_broken_result:
+        is_missing = "result" not in self._reported and (
+            self._checkpoint.has_result or self._needs_result
+        )
+        if is_missing or self._closing_checksum is not None or self._parser.has_broken_result:
             return (
                 "its result is missing from its log or is damaged. The engine may have rotated "
                 "the log: print less after reporting the result, or raise the engine's log limit."
             )
-        if self._expected:
+        if self._expected_position:
             return "its log cannot be read, so its result is unknown: the engine has discarded it."
         return ""
 
@@ -327,20 +343,22 @@ class MessageParser:
 
     def __init__(self, mark: str) -> None:
         self._mark = mark
-        self._begun: dict[str, list[str]] = {}
+        self._incomplete: dict[str, list[str]] = {}
         self._is_result_damaged = False
         self.result_sums: set[int] = set()  # The checksums of the results that have arrived.
 
     @property
     def is_unfinished(self) -> bool:
         """Whether a message of several lines is still incomplete."""
-        return bool(self._begun)
+        return bool(self._incomplete)
 
     @property
     def has_broken_result(self) -> bool:
         """Whether the latest result message is incomplete or could not be parsed."""
-        begun = (parts[0] for parts in self._begun.values())
-        return self._is_result_damaged or any(each.startswith(RESULT_PREFIX) for each in begun)
+        first_parts = (parts[0] for parts in self._incomplete.values())
+        return self._is_result_damaged or any(
+            each.startswith(RESULT_PREFIX) for each in first_parts
+        )
 
     def read(self, line: str) -> tuple[str | None, Mapping[str, Any]]:
         """Splits a log line into the text to show and the message that the line completes.
@@ -351,14 +369,14 @@ class MessageParser:
         match = _LINE.fullmatch(rest) if mark else None
         if match is None:
             return line, {}
-        number, end, part = match.groups()
-        parts = self._begun.setdefault(number, [])
+        message_id, terminator, part = match.groups()
+        parts = self._incomplete.setdefault(message_id, [])
         parts.append(part)
-        if end == "+":
-            if len(self._begun) > BEGUN_MAX:
-                del self._begun[next(iter(self._begun))]
+        if terminator == "+":
+            if len(self._incomplete) > BEGUN_MAX:
+                del self._incomplete[next(iter(self._incomplete))]
             return shown or None, {}
-        del self._begun[number]
+        del self._incomplete[message_id]
         try:
             message = _parse_message("".join(parts))
         except (ValueError, RecursionError) as error:  # The engine may have lost a line.
@@ -381,8 +399,10 @@ def _parse_message(text: str) -> Mapping[str, Any]:
             "a progress, checkpoint or result message on the program's stdout must be a JSON object"
         )
     return {
-        what: msgspec.convert(value, FORMS[what]) if what in FORMS else value
-        for what, value in message.items()
+        message_type: msgspec.convert(value, FORMS[message_type])
+        if message_type in FORMS
+        else value
+        for message_type, value in message.items()
     }
 
 

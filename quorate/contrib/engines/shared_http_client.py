@@ -66,10 +66,10 @@ class HttpApi:
 
         Raises EngineUnavailable if the request fails or the response is a temporary error.
         """
-        async with self.open(method, path, body, query=query, seconds=ANSWER_SECONDS) as answer:
-            reply = await reply_of(answer)
+        async with self.open(method, path, body, query=query, seconds=ANSWER_SECONDS) as response:
+            reply = await reply_of(response)
         if reply.status in self.temporary_statuses:
-            await wait_as_asked(answer)
+            await wait_as_asked(response)
             raise EngineUnavailable(f"{self.engine} answered {reply.status}: {reply.message}")
         return reply
 
@@ -95,10 +95,10 @@ class HttpApi:
                 headers=headers,
                 timeout=timeout,
                 **self.connection_options(),
-            ) as answer:
-                if answer.status == 401:
+            ) as response:
+                if response.status == 401:
                     self.unauthorized()
-                yield answer
+                yield response
 
     def connection_options(self) -> dict[str, Any]:
         """Returns additional arguments for aiohttp's `request`."""
@@ -180,7 +180,7 @@ async def lines_of(answer: aiohttp.ClientResponse, *, is_final: bool) -> AsyncIt
     If the response `is_final`, a last line without a line break is yielded too, and a long silence
     raises TimeoutError. Otherwise the caller will ask again: an incomplete line is dropped, and a
     long silence ends the iteration, because the connection may have died unnoticed."""
-    begun = bytearray()
+    partial_line = bytearray()
     while True:
         try:
             async with asyncio.timeout(ANSWER_SECONDS if is_final else SILENT_SECONDS):
@@ -192,10 +192,10 @@ async def lines_of(answer: aiohttp.ClientResponse, *, is_final: bool) -> AsyncIt
             return
         if not chunk:
             break
-        *ended, rest = chunk.split(b"\n")
-        for part in ended:
-            yield bytes(begun + part)
-            begun.clear()
-        begun += rest
-    if begun and is_final:
-        yield bytes(begun)
+        *complete_lines, rest = chunk.split(b"\n")
+        for part in complete_lines:
+            yield bytes(partial_line + part)
+            partial_line.clear()
+        partial_line += rest
+    if partial_line and is_final:
+        yield bytes(partial_line)

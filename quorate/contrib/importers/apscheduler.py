@@ -41,7 +41,7 @@ DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 TASK_HINT = "runs the task that is named after the function: decorate the function with @app.task()"
 TIMES = ("second", "minute", "hour", "day", "month", "day_of_week", "year")
 PLACES = {"second": SECOND, "minute": MINUTE, "hour": HOUR, "day": DAY, "month": MONTH}
-_UNNAMED = re.compile(r"[0-9a-f]{32}")  # a random id that APScheduler has generated
+_GENERATED_ID = re.compile(r"[0-9a-f]{32}")  # a random id that APScheduler has generated
 
 
 def from_scheduler(scheduler: Any) -> list[Entry]:
@@ -61,9 +61,9 @@ def _state(job: Any, scheduler: Any) -> dict[str, Any]:
     if isinstance(job.func, Task):  # The function is already a Quorate task.
         task, function = job.func.name, f"{job.func.function.__module__}:{job.func.__name__}"
     defaults = getattr(scheduler, "_job_defaults", {})
-    found = {name: getattr(job, name, defaults.get(name)) for name in names}
+    attributes = {name: getattr(job, name, defaults.get(name)) for name in names}
     return {
-        **found,
+        **attributes,
         "task": task,
         "func": function,
         "next_run_time": getattr(job, "next_run_time", ...),
@@ -84,21 +84,21 @@ def read_rows(states: Iterable[bytes]) -> list[Entry]:
 def _entries(states: Sequence[Mapping[str, Any]]) -> list[Entry]:
     functions: dict[str, set[str]] = {}
     for state in states:
-        functions.setdefault(_task(state), set()).add(str(state["func"]))
-    return [_entry(state, functions[_task(state)]) for state in states]
+        functions.setdefault(_task_name(state), set()).add(str(state["func"]))
+    return [_entry(state, functions[_task_name(state)]) for state in states]
 
 
-def _entry(state: Mapping[str, Any], namesakes: set[str]) -> Entry:
-    """Converts a stored job to an import entry. `namesakes` are all functions that would get the
-    same task name as this job's function."""
+def _entry(state: Mapping[str, Any], same_name_functions: set[str]) -> Entry:
+    """Converts a stored job to an import entry. `same_name_functions` are all functions that would
+    get the same task name as this job's function."""
     name, line = str(state["id"]), line_of(state)
-    name, text = "" if _UNNAMED.fullmatch(name) else name, str(state["func"])
+    name, text = "" if _GENERATED_ID.fullmatch(name) else name, str(state["func"])
     try:
         text += f" {_format_trigger(state['trigger'])}"
-        if len(namesakes) > 1:
+        if len(same_name_functions) > 1:
             raise UnsupportedEntry(
-                f"the functions {' and '.join(sorted(namesakes))} would both be the task "
-                f"{_task(state)}: give each @app.task(name=...), and import from the program "
+                f"the functions {' and '.join(sorted(same_name_functions))} would both be the task "
+                f"{_task_name(state)}: give each @app.task(name=...), and import from the program "
                 "(module:scheduler)"
             )
         body = _body(state, state.get("live"))
@@ -127,20 +127,22 @@ def _format_trigger(trigger: Any) -> str:
     """Returns the trigger as its author wrote it."""
     state = fields(trigger)
     if kind(trigger) == "CronTrigger":
-        given = [f"{each['name']}={_written(each)}" for each in map(fields, state["fields"])]
-        return f"cron {' '.join(each for each in given if not each.endswith('=*'))}"
+        assignments = [
+            f"{each['name']}={_format_field(each)}" for each in map(fields, state["fields"])
+        ]
+        return f"cron {' '.join(each for each in assignments if not each.endswith('=*'))}"
     when = moment_span(state.get("interval")) or moment(state.get("run_date"))
     return f"{kind(trigger)} {when or ''}".strip()
 
 
-def _task(state: Mapping[str, Any]) -> str:
+def _task_name(state: Mapping[str, Any]) -> str:
     return state.get("task") or str(state["func"]).rpartition(":")[2].rpartition(".")[2]
 
 
 def _body(state: Mapping[str, Any], function: Callable[..., Any] | None) -> dict[str, Any]:
     is_new = function is not None
     body: dict[str, Any] = {
-        "name": _task(state), **_timing(state["trigger"], is_new=is_new), "max_retries": 0,
+        "name": _task_name(state), **_timing(state["trigger"], is_new=is_new), "max_retries": 0,
         "timeout_seconds": WEEK_SECONDS,
         "overlap": "skip" if state.get("max_instances", 1) == 1 else "allow_all",
         "catchup": "one" if state.get("coalesce", True) else "all",
@@ -149,24 +151,24 @@ def _body(state: Mapping[str, Any], function: Callable[..., Any] | None) -> dict
         body["catchup_window_seconds"] = float(grace)
     if state.get("next_run_time") is None:
         body |= SWITCHED_OFF
-    args, named = state.get("args") or (), state.get("kwargs") or {}
-    if args or named:
-        body["payload"] = _payload(args, named, function)
+    args, kwargs = state.get("args") or (), state.get("kwargs") or {}
+    if args or kwargs:
+        body["payload"] = _payload(args, kwargs, function)
     return body
 
 
 def _payload(
-    args: Sequence[Any], named: Mapping[str, Any], function: Callable[..., Any] | None
+    args: Sequence[Any], kwargs: Mapping[str, Any], function: Callable[..., Any] | None
 ) -> Any:
     """Converts a job's arguments to a payload. A task with one parameter receives the whole
     payload. Several parameters get its fields."""
     if isinstance(function, Task):
-        return plain(function.signature().split(args, named, function.name)[0], "an argument")
+        return plain(function.signature().split(args, kwargs, function.name)[0], "an argument")
     if function is not None:
         signature = signature_of(function)
-        named, count = signature.bind(*args, **named).arguments, len(signature.parameters)
-        args = [next(iter(named.values()))] if count == 1 else []
-    if args and (named or len(args) > 1) and function is None:
+        kwargs, count = signature.bind(*args, **kwargs).arguments, len(signature.parameters)
+        args = [next(iter(kwargs.values()))] if count == 1 else []
+    if args and (kwargs or len(args) > 1) and function is None:
         raise UnsupportedEntry(
             f"the APScheduler job has {len(args)} positional arguments, whose names the import "
             "cannot know without the function: run `quorate schedules import module:scheduler`, "
@@ -174,49 +176,49 @@ def _payload(
         )
     if args:
         return plain(args[0], "an argument")
-    return {name: plain(value, name) for name, value in named.items()}
+    return {name: plain(value, name) for name, value in kwargs.items()}
 
 
 def _timing(trigger: Any, *, is_new: bool = False) -> dict[str, Any]:
     """Converts a trigger to timing fields. `is_new` means that the trigger was created just now,
     when this process imported the program."""
     state, name = fields(trigger), kind(trigger)
-    found: dict[str, Any] = {}
+    timing: dict[str, Any] = {}
     if name == "DateTrigger":
         return {"at": [to_rfc3339(_required_datetime(state["run_date"]))]}
     if name == "CronTrigger":
         zone = required_zone(state["timezone"])
-        found = in_zone(_line(state["fields"]), zone, gap="shift", overlap="both")
+        timing = in_zone(_cron_expression(state["fields"]), zone, gap="shift", overlap="both")
     elif name == "IntervalTrigger":
         span = moment_span(state["interval"]) or timedelta()
-        found = {"every_seconds": span.total_seconds()}
+        timing = {"every_seconds": span.total_seconds()}
         if state.get("start_date") and _required_datetime(state["start_date"]).microsecond:
             # APScheduler derived this start from the clock. Only a stored one gives the phase.
             fired_at = None if is_new else _required_datetime(state["start_date"])
-            found = interval(span.total_seconds(), fired_at)
-            return _bounded(found, {**state, "start_date": None})
+            timing = interval(span.total_seconds(), fired_at)
+            return _add_bounds(timing, {**state, "start_date": None})
         if state.get("start_date"):
-            found["anchor"] = to_rfc3339(_required_datetime(state["start_date"]))
+            timing["anchor"] = to_rfc3339(_required_datetime(state["start_date"]))
     elif name == "OrTrigger":
-        found = _any_of(state["triggers"], is_new)
+        timing = _any_of(state["triggers"], is_new)
     else:
         raise UnsupportedEntry(
             f"the APScheduler trigger {name} has no equivalent: use a CronTrigger, or an "
             "OrTrigger of several"
         )
-    return _bounded(found, state)
+    return _add_bounds(timing, state)
 
 
-def _bounded(found: dict[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
+def _add_bounds(timing: dict[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
     if state.get("start_date"):
-        found["start_at"] = to_rfc3339(_required_datetime(state["start_date"]))
+        timing["start_at"] = to_rfc3339(_required_datetime(state["start_date"]))
     if state.get("end_date"):  # APScheduler's end is inclusive, and Quorate's is exclusive.
-        found["end_at"] = to_rfc3339(
+        timing["end_at"] = to_rfc3339(
             _required_datetime(state["end_date"]) + timedelta(milliseconds=1)
         )
     if state.get("jitter"):
-        found["jitter_seconds"] = float(state["jitter"])
-    return found
+        timing["jitter_seconds"] = float(state["jitter"])
+    return timing
 
 
 def _required_datetime(value: Any) -> Any:
@@ -246,34 +248,40 @@ def _any_of(triggers: Sequence[Any], is_new: bool) -> dict[str, Any]:
     return {"any_of": parts, **shared}
 
 
-def _line(written: Sequence[Any]) -> str:
+def _cron_expression(trigger_fields: Sequence[Any]) -> str:
     """Converts the fields of a CronTrigger to a cron expression.
 
     In APScheduler, day of month and day of week must both match. A `+` before the day of week
     expresses that.
     """
-    given = {each["name"]: each["expressions"] for each in map(fields, written)}
-    if _texts(given["week"]) != ["*"]:
+    expressions = {each["name"]: each["expressions"] for each in map(fields, trigger_fields)}
+    if _expression_texts(expressions["week"]) != ["*"]:
         raise UnsupportedEntry(
             "the APScheduler trigger selects weeks of the year, which have no equivalent: use "
             "days or months instead"
         )
-    places = [each for each in given["day"] if kind(each) == "WeekdayPositionExpression"]
-    given["day"] = [each for each in given["day"] if each not in places]
-    line = {name: _field(place, _texts(given[name])) for name, place in PLACES.items()}
-    line |= {
-        "year": ",".join(_texts(given["year"])),
-        "day_of_week": _weekdays(given["day_of_week"]),
+    weekday_positions = [
+        each for each in expressions["day"] if kind(each) == "WeekdayPositionExpression"
+    ]
+    expressions["day"] = [each for each in expressions["day"] if each not in weekday_positions]
+    line = {
+        name: _field(place, _expression_texts(expressions[name])) for name, place in PLACES.items()
     }
-    if places and line["day_of_week"] != "*":
+    line |= {
+        "year": ",".join(_expression_texts(expressions["year"])),
+        "day_of_week": _weekdays(expressions["day_of_week"]),
+    }
+    if weekday_positions and line["day_of_week"] != "*":
         raise UnsupportedEntry(
             "both `day` and `day_of_week` of the APScheduler trigger name weekdays: use only one "
             "of them"
         )
-    if places:
+    if weekday_positions:
         # These are alternatives to the other days, so the day field must not start with a star.
-        line["day_of_week"] = ",".join(_place(fields(each)) for each in places)
-        line["day"] = line["day"].replace("*", "1-31") if given["day"] else "*"
+        line["day_of_week"] = ",".join(
+            _weekday_position(fields(each)) for each in weekday_positions
+        )
+        line["day"] = line["day"].replace("*", "1-31") if expressions["day"] else "*"
     elif line["day_of_week"] != "*" and line["day"] != "*":
         line["day_of_week"] = f"+{line['day_of_week']}"
     if line["year"] == "*":
@@ -283,24 +291,26 @@ def _line(written: Sequence[Any]) -> str:
     return " ".join(line[name] for name in TIMES if name in line)
 
 
-def _field(place: int, terms: Sequence[str]) -> str:
+def _field(field_index: int, terms: Sequence[str]) -> str:
     numeric = ",".join(term for term in terms if term != "L")
-    found = [spelled(place, Field(numeric, expand(place, numeric)))] if numeric else []
-    return ",".join([*found, *(["L"] if "L" in terms else [])])
+    parts = [spelled(field_index, Field(numeric, expand(field_index, numeric)))] if numeric else []
+    return ",".join([*parts, *(["L"] if "L" in terms else [])])
 
 
-def _written(field: Mapping[str, Any]) -> str:
+def _format_field(field: Mapping[str, Any]) -> str:
     return ",".join(
-        _place(fields(each)) if kind(each) == "WeekdayPositionExpression" else _texts([each])[0]
+        _weekday_position(fields(each))
+        if kind(each) == "WeekdayPositionExpression"
+        else _expression_texts([each])[0]
         for each in field["expressions"]
     )
 
 
-def _texts(expressions: Sequence[Any]) -> list[str]:
-    return [_text(each) for each in expressions]
+def _expression_texts(expressions: Sequence[Any]) -> list[str]:
+    return [_expression_text(each) for each in expressions]
 
 
-def _text(expression: Any) -> str:
+def _expression_text(expression: Any) -> str:
     state = fields(expression)
     if kind(expression) == "LastDayOfMonthExpression":
         return "L"
@@ -313,18 +323,18 @@ def _text(expression: Any) -> str:
 
 def _weekdays(expressions: Sequence[Any]) -> str:
     """Returns the weekdays by name, because APScheduler counts from Monday and cron from Sunday."""
-    found: set[int] = set()
+    days: set[int] = set()
     for each in map(fields, expressions):
         first, last, step = each.get("first"), each.get("last"), each.get("step")
         if first is None and not step:
             return "*"
         if last is None:
             last = 6 if step or first is None else first
-        found |= set(range(first or 0, last + 1, step or 1))
-    return ",".join(DAYS[day] for day in sorted(found))
+        days |= set(range(first or 0, last + 1, step or 1))
+    return ",".join(DAYS[day] for day in sorted(days))
 
 
-def _place(state: Mapping[str, Any]) -> str:
+def _weekday_position(state: Mapping[str, Any]) -> str:
     """Converts a weekday position to cron syntax: `2nd fri` is fri#2, and `last fri` is fri#L."""
     number = "L" if state["option_num"] == 5 else state["option_num"] + 1
     return f"{DAYS[state['weekday']]}#{number}"

@@ -53,17 +53,17 @@ def from_app(app: Any) -> list[Entry]:
     app.finalize()
     timezone = zone_name(app.timezone)
     entries: list[Entry] = []
-    for name, each in (app.conf.beat_schedule or {}).items():
-        task, schedule = str(each.get("task") or ""), each.get("schedule")
-        if problem := _problem(task, schedule, timezone):
+    for name, beat_entry in (app.conf.beat_schedule or {}).items():
+        task, schedule = str(beat_entry.get("task") or ""), beat_entry.get("schedule")
+        if problem := _refusal_reason(task, schedule, timezone):
             entries.append(Refused(text=task, name=str(name), why=problem))
         else:
-            more = {**each, "options": _routed(app, task, each)}
-            entries.append(_entry(str(name), task, schedule, more, timezone or "UTC"))
+            call = {**beat_entry, "options": _routed_options(app, task, beat_entry)}
+            entries.append(_entry(str(name), task, schedule, call, timezone or "UTC"))
     return entries
 
 
-def _problem(task: str, schedule: Any, timezone: str | None) -> str:
+def _refusal_reason(task: str, schedule: Any, timezone: str | None) -> str:
     if not task or schedule is None:
         return "the entry needs both `task` and `schedule`"
     if kind(schedule) == "crontab" and getattr(schedule, "nowfun", None):
@@ -73,7 +73,7 @@ def _problem(task: str, schedule: Any, timezone: str | None) -> str:
     return ""
 
 
-def _routed(app: Any, task: str, entry: Mapping[str, Any]) -> dict[str, Any]:
+def _routed_options(app: Any, task: str, entry: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the entry's options, with the queue that the task or `task_routes` selects."""
     options = dict(entry.get("options") or {})
     if not options.get("queue"):
@@ -92,10 +92,10 @@ def read_shelf(stored: Mapping[bytes, bytes], timezone: str = "UTC") -> list[Ent
     if b"tz" in stored:
         timezone = zone_name(safe_pickle.read(stored[b"tz"])) or timezone
     entries = []
-    for name, made in safe_pickle.read(stored[b"entries"]).items():
-        _, task, last_run_at, _, schedule, args, kwargs, options = made.args
-        more = {"args": args, "kwargs": kwargs, "options": options, "last_run_at": last_run_at}
-        entries.append(_entry(str(name), str(task), schedule, more, timezone))
+    for name, beat_entry in safe_pickle.read(stored[b"entries"]).items():
+        _, task, last_run_at, _, schedule, args, kwargs, options = beat_entry.args
+        call = {"args": args, "kwargs": kwargs, "options": options, "last_run_at": last_run_at}
+        entries.append(_entry(str(name), str(task), schedule, call, timezone))
     return [each for each in entries if each.name != CLEANUP]
 
 
@@ -128,8 +128,12 @@ def _call_of(row: Mapping[str, Any]) -> dict[str, Any]:
     options = {name: row.get(name) or None for name in ("queue", "exchange", "routing_key")}
     options |= {"expires": row.get("expire_seconds"), "priority": row.get("priority")}
     options["headers"] = decoded.pop("headers")
-    last = row.get("last_run_at") or row.get("start_time")
-    return {**decoded, "options": options, "last_run_at": _instant(last) if last else None}
+    last_run_at = row.get("last_run_at") or row.get("start_time")
+    return {
+        **decoded,
+        "options": options,
+        "last_run_at": _aware_datetime(last_run_at) if last_run_at else None,
+    }
 
 
 def tables_of_fixture(rows: Sequence[Mapping[str, Any]]) -> dict[str, dict[Any, dict[str, Any]]]:
@@ -147,13 +151,13 @@ def _model_of(row: Mapping[str, Any], tables: Tables) -> dict[str, Any]:
     for name in ("crontab", "interval", "clocked", "solar"):
         key = row.get(name, row.get(f"{name}_id"))
         if key is not None:
-            found = tables.get(f"{name}schedule", tables.get(name, {})).get(key)
-            if found is None:
+            schedule_row = tables.get(f"{name}schedule", tables.get(name, {})).get(key)
+            if schedule_row is None:
                 raise UnsupportedEntry(
                     f"the {name} schedule {key} is missing from the export, but a periodic task "
                     "refers to it: export all tables of django_celery_beat"
                 )
-            return {"kind": name, **found}
+            return {"kind": name, **schedule_row}
     return {"kind": "none"}
 
 
@@ -165,33 +169,33 @@ def _with_model(entry: Planned, row: Mapping[str, Any]) -> Planned:
         body["max_executions"] = 1
     for name, field in (("start_at", "start_time"), ("end_at", "expires")):
         if row.get(field):
-            body[name] = to_rfc3339(_instant(row[field]))
+            body[name] = to_rfc3339(_aware_datetime(row[field]))
     body["tags"] = about(str(row.get("description") or ""))
     return replace(entry, body=body)
 
 
 def _entry(
-    name: str, task: str, schedule: Any, more: Mapping[str, Any], timezone: str
+    name: str, task: str, schedule: Any, call: Mapping[str, Any], timezone: str
 ) -> Planned | Refused:
     text = task
     try:
-        fired_at = moment(more.get("last_run_at"))
-        when = _timing(schedule, timezone, fired_at, is_relative=bool(more.get("relative")))
-        text += f" {when.get('schedule') or when.get('every_seconds') or when.get('at')}"
-        args = plain(more.get("args") or [], "an argument")
-        named = plain(more.get("kwargs") or {}, "an argument")
+        fired_at = moment(call.get("last_run_at"))
+        timing = _timing(schedule, timezone, fired_at, is_relative=bool(call.get("relative")))
+        text += f" {timing.get('schedule') or timing.get('every_seconds') or timing.get('at')}"
+        args = plain(call.get("args") or [], "an argument")
+        kwargs = plain(call.get("kwargs") or {}, "an argument")
         body: dict[str, Any] = {
-            "name": task, "payload": {"args": args, "kwargs": named}, **when, "max_retries": 0,
+            "name": task, "payload": {"args": args, "kwargs": kwargs}, **timing, "max_retries": 0,
             "overlap": "allow_all", "catchup": "one", "timeout_seconds": WEEK_SECONDS,
         }  # fmt: skip
         assumptions = [
             "tasks keep their names: import Celery from quorate.celery where they are defined"
         ]
-        if "every_seconds" in when and "anchor" not in when:
+        if "every_seconds" in timing and "anchor" not in timing:
             assumptions.append(UNANCHORED)
-        if has_dates([more.get("args"), more.get("kwargs")]):
+        if has_dates([call.get("args"), call.get("kwargs")]):
             assumptions.append("dates in the arguments reach the task as ISO 8601 strings")
-        _add_options(body, more.get("options") or {}, assumptions)
+        _add_options(body, call.get("options") or {}, assumptions)
         return Planned(text=text, name=name, body=body, assumptions=assumptions)
     except (UnsupportedEntry, KeyError, TypeError, ValueError) as error:
         return Refused(text=text, name=name, why=str(error))
@@ -209,9 +213,9 @@ def _add_options(body: dict[str, Any], options: Mapping[str, Any], assumptions: 
     expires = moment_span(options.get("expires"))
     if expires:
         body["queue_timeout_seconds"] = expires.total_seconds()
-    known = ("queue", "expires") if expires else ("queue",)
+    supported = ("queue", "expires") if expires else ("queue",)
     if dropped := [
-        name for name, value in options.items() if value is not None and name not in known
+        name for name, value in options.items() if value is not None and name not in supported
     ]:
         assumptions.append(f"these options are dropped: {', '.join(dropped)}")
 
@@ -228,12 +232,16 @@ def _timing(
         else:
             _, (minute, hour, weekday, day, month), *_ = schedule.__reduce__()
         fields = []
-        for (place, name), written in zip(
+        for (field_index, name), field_value in zip(
             CRON_FIELDS.items(), (minute, hour, day, month, weekday), strict=True
         ):
             # A live crontab has already expanded its fields, and may have consumed a generator.
             selected = getattr(schedule, name, None)
-            fields.append(Field(_text(written), selected) if selected else _field(place, written))
+            fields.append(
+                Field(_text(field_value), selected)
+                if selected
+                else _field(field_index, field_value)
+            )
         return _cron(fields, timezone)
     every = schedule
     if kind(schedule) == "schedule":
@@ -242,7 +250,9 @@ def _timing(
         )
     if span := moment_span(every):
         return (
-            _relative(span, timezone) if is_relative else interval(span.total_seconds(), fired_at)
+            _relative_interval(span, timezone)
+            if is_relative
+            else interval(span.total_seconds(), fired_at)
         )
     raise UnsupportedEntry(
         f"Celery's {kind(schedule)} schedule has no equivalent and cannot be imported: use a "
@@ -250,7 +260,7 @@ def _timing(
     )
 
 
-def _relative(span: timedelta, timezone: str) -> dict[str, Any]:
+def _relative_interval(span: timedelta, timezone: str) -> dict[str, Any]:
     """Converts a `relative` interval, for which Celery rounds each run down to the interval's
     largest unit."""
     units = (timedelta(days=1), timedelta(hours=1), timedelta(minutes=1))
@@ -271,23 +281,23 @@ def _timing_of_model(
     row: Mapping[str, Any], timezone: str, fired_at: datetime | None
 ) -> dict[str, Any]:
     if row["kind"] == "crontab":
-        fields = [_field(place, row[name]) for place, name in CRON_FIELDS.items()]
+        fields = [_field(field_index, row[name]) for field_index, name in CRON_FIELDS.items()]
         return _cron(fields, row.get("timezone") or timezone)
     if row["kind"] == "interval":
         return interval(row["every"] * SECONDS[row["period"]], fired_at)
     if row["kind"] == "clocked":
-        return {"at": [to_rfc3339(_instant(row["clocked_time"]))]}
+        return {"at": [to_rfc3339(_aware_datetime(row["clocked_time"]))]}
     raise UnsupportedEntry(
         "the entry has a solar schedule, which is not supported, or no schedule: give it a "
         "crontab or an interval"
     )
 
 
-def _instant(value: Any) -> datetime:
+def _aware_datetime(value: Any) -> datetime:
     """Converts a stored time to a datetime with a time zone. Django stores a datetime without a
     time zone as UTC."""
-    found = value if isinstance(value, datetime) else datetime.fromisoformat(str(value))
-    return found if found.tzinfo else found.replace(tzinfo=UTC)
+    timestamp = value if isinstance(value, datetime) else datetime.fromisoformat(str(value))
+    return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)
 
 
 def _cron(fields: Sequence[Field], timezone: str) -> dict[str, Any]:
@@ -302,9 +312,9 @@ def _text(value: Any) -> str:
     return re.sub(r"[\s\[\]]", "", str(value)) if isinstance(value, str | int) else ""
 
 
-def _field(place: int, value: Any) -> Field:
+def _field(field_index: int, value: Any) -> Field:
     if text := _text(value):
-        return Field(text, expand(place, text, wraps=True))
+        return Field(text, expand(field_index, text, wraps=True))
     if isinstance(value, safe_pickle.UnbuiltObject) and kind(value) in ("range", "xrange"):
         value = range(*value.args)[:100]  # No field has more values than this.
     elif isinstance(value, safe_pickle.UnbuiltObject) and kind(value) in ("set", "frozenset"):
@@ -314,4 +324,4 @@ def _field(place: int, value: Any) -> Field:
             f"a field of the Celery crontab has the type {kind(value)}: write it as a string or a "
             "list"
         )
-    return Field("", expand(place, ",".join(map(str, value))))
+    return Field("", expand(field_index, ",".join(map(str, value))))

@@ -52,7 +52,7 @@ def expand(place: int, text: str, *, wraps: bool = False, has_day_7: bool = Fals
     low, high = LIMITS[place]
     if place == WEEKDAY and has_day_7:
         high = 7
-    found: set[int] = set()
+    selected: set[int] = set()
     for term in text.split(","):
         match = _TERM.fullmatch(term)
         if match is None or (match[3] and not int(match[3])):
@@ -67,33 +67,35 @@ def expand(place: int, text: str, *, wraps: bool = False, has_day_7: bool = Fals
             )
         cycle = range(first, last + 1)
         span = [*cycle] if cycle else [*range(first, high + 1), *range(low, last + 1)]
-        found.update(span[:: int(match[3] or 1)])
-    return {each % 7 for each in found} if place == WEEKDAY else found
+        selected.update(span[:: int(match[3] or 1)])
+    return {each % 7 for each in selected} if place == WEEKDAY else selected
 
 
-def _number(place: int, word: str, high: int) -> int:
-    low = LIMITS[place][0]
-    for number, name in enumerate(_NAMES.get(place, ()), low):
+def _number(field_index: int, word: str, high: int) -> int:
+    low = LIMITS[field_index][0]
+    for number, name in enumerate(_NAMES.get(field_index, ()), low):
         if len(word) >= 3 and name.startswith(word.lower()):
             return number
     if word.isdecimal() and low <= int(word) <= high:
         return int(word)
-    raise UnsupportedEntry(f"{word!r} is not a valid {field_name(place)}: use {low} to {high}")
+    raise UnsupportedEntry(
+        f"{word!r} is not a valid {field_name(field_index)}: use {low} to {high}"
+    )
 
 
 def cron_line(fields: Iterable[Field], *, both_days: bool) -> str:
     """Returns the expression for five fields, or six with the second first. `both_days`: day of
     month and day of week must both match; otherwise one of them is enough."""
-    given = [*fields]
-    by_place = dict(enumerate(given, 6 - len(given)))
-    texts = {place: spelled(place, field) for place, field in by_place.items()}
+    all_fields = [*fields]
+    by_index = dict(enumerate(all_fields, 6 - len(all_fields)))
+    texts = {field_index: spelled(field_index, field) for field_index, field in by_index.items()}
     # Quorate requires both days if one of them starts with a star, or the weekday with a plus.
-    starred = [place for place in (DAY, WEEKDAY) if texts[place].startswith("*")]
+    starred = [field_index for field_index in (DAY, WEEKDAY) if texts[field_index].startswith("*")]
     if both_days and not starred:
         texts[WEEKDAY] = f"+{texts[WEEKDAY]}"
-    for place in () if both_days else starred:
-        low, high = LIMITS[place]
-        texts[place] = texts[place].replace("*", f"{low}-{high}")
+    for field_index in () if both_days else starred:
+        low, high = LIMITS[field_index]
+        texts[field_index] = texts[field_index].replace("*", f"{low}-{high}")
     return " ".join(texts.values())
 
 
@@ -151,7 +153,9 @@ def go_timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> 
         except ValueError as error:
             raise UnsupportedEntry(f"the interval after @every is invalid: {error}") from None
         return {**interval(seconds, fired_at), "timezone": timezone}
-    line = "* * * * *" if text == "@minutely" else text if text in NAMES else _line(text)
+    line = (
+        "* * * * *" if text == "@minutely" else text if text in NAMES else _go_cron_expression(text)
+    )
     # The library skips a local time that does not exist, and fires twice for one that repeats.
     return in_zone(line, timezone, gap="skip", overlap="both")
 
@@ -162,7 +166,7 @@ def field_count(text: str) -> int:
     return 0 if fields and fields[0].startswith("@") else len(fields)
 
 
-def _line(text: str) -> str:
+def _go_cron_expression(text: str) -> str:
     """Returns the cron expression. Day of month and day of week must both match only if one of them
     has a bare star, in any position. A star with a step above 1 does not count, unlike in
     Quorate."""
@@ -171,7 +175,7 @@ def _line(text: str) -> str:
         raise UnsupportedEntry(
             f"{text!r} is neither a cron expression nor a descriptor such as @daily"
         )
-    by_place = dict(enumerate(texts, 6 - len(texts)))
-    both_days = any(_HAS_STAR.search(by_place[place]) for place in (DAY, WEEKDAY))
-    fields = (Field(each, expand(place, each)) for place, each in by_place.items())
+    by_index = dict(enumerate(texts, 6 - len(texts)))
+    both_days = any(_HAS_STAR.search(by_index[field_index]) for field_index in (DAY, WEEKDAY))
+    fields = (Field(each, expand(field_index, each)) for field_index, each in by_index.items())
     return cron_line(fields, both_days=both_days)

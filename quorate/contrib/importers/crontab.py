@@ -31,9 +31,17 @@ _PATH = "/usr/bin:/bin:/usr/sbin:/sbin:/usr/local/bin:/usr/local/sbin"
 _PLAIN_SHELLS = ("sh", "bash", "dash", "ash", "ksh", "mksh", "zsh", "fish")
 
 # Descriptors of other crons that Quorate's schedules do not accept directly.
-_WORDS = {"@every_minute": "* * * * *", "@every_second": "* * * * * *"}
+_TRANSLATED_DESCRIPTORS = {"@every_minute": "* * * * *", "@every_second": "* * * * * *"}
 _ONE_VALUE = re.compile(r"\d+|[\d~]*~[\d~]*")  # a fixed or a random value
-_KEPT = ("@hourly", "@daily", "@midnight", "@weekly", "@monthly", "@yearly", "@annually")
+_NATIVE_DESCRIPTORS = (
+    "@hourly",
+    "@daily",
+    "@midnight",
+    "@weekly",
+    "@monthly",
+    "@yearly",
+    "@annually",
+)
 
 _RANDOM = re.compile(r"(\d*)~(\d*)(/\d+)?")
 _TIME_FIELD = re.compile(
@@ -45,8 +53,10 @@ _USERS = frozenset([
     *("root", "www-data", "nobody", "daemon", "postgres", "redis", "apache", "zabbix", "nagios"),
     *("munin", "_apt", "ubuntu", "debian", "centos", "ec2-user", "azureuser", "www", "pi"),
 ])  # fmt: skip
-_PROGRAMS = frozenset(["git", "mail", "man", "mysql", "lp", "news"])
-_EITHER = frozenset(["backup", "games", "list", "proxy", "sync", "admin", "deploy", "vagrant"])
+_USER_AND_PROGRAM_NAMES = frozenset(["git", "mail", "man", "mysql", "lp", "news"])
+_AMBIGUOUS_NAMES = frozenset(
+    ["backup", "games", "list", "proxy", "sync", "admin", "deploy", "vagrant"]
+)
 # Words that commonly start a command, whether or not they are installed on this machine.
 _COMMANDS = frozenset([
     *("cd", "test", "[", ".", "source", "export", "exec", "command", "if", "for", "echo", "sleep"),
@@ -61,18 +71,22 @@ _LIKE_A_COMMAND = re.compile(r"(?:/[^/]+|\.|~|\$\w+)/.+|.+\.(?:sh|py|php|pl|rb)|
 def has_user_column(text: str, users: Collection[str] = ()) -> bool:
     """Guesses whether the crontab names a user before each command. `users` are further possible
     user names. Raises ValueError if a word can be either a user or a program."""
-    doubt = suspicion = None
+    ambiguous_word = possible_user = None
     starts_with_program = False
-    for number, word, following in _sixth_words(text):
-        if word in _USERS and not following.startswith("-"):
+    for number, word, next_word in _sixth_words(text):
+        if word in _USERS and not next_word.startswith("-"):
             return True
-        if following.startswith("-") or not _USER.fullmatch(word) or word in _COMMANDS:
+        if next_word.startswith("-") or not _USER.fullmatch(word) or word in _COMMANDS:
             starts_with_program = True
-        elif word in _EITHER or word in users or (word in _PROGRAMS and following[0] == "/"):
-            doubt = doubt or (number, word)
-        elif following in _COMMANDS or _LIKE_A_COMMAND.fullmatch(following):
-            suspicion = suspicion or (None if shutil.which(word) else (number, word))
-    if unclear := doubt or (None if starts_with_program else suspicion):
+        elif (
+            word in _AMBIGUOUS_NAMES
+            or word in users
+            or (word in _USER_AND_PROGRAM_NAMES and next_word[0] == "/")
+        ):
+            ambiguous_word = ambiguous_word or (number, word)
+        elif next_word in _COMMANDS or _LIKE_A_COMMAND.fullmatch(next_word):
+            possible_user = possible_user or (None if shutil.which(word) else (number, word))
+    if unclear := ambiguous_word or (None if starts_with_program else possible_user):
         raise ValueError(
             f"line {unclear[0]}: {unclear[1]!r} may be a user, as in a system crontab, or a "
             "program: pass --user-column yes or --user-column no"
@@ -86,9 +100,9 @@ def _sixth_words(text: str) -> Iterator[tuple[int, str, str]]:
         stripped = line.strip()
         if stripped and stripped[0] != "#" and not _VARIABLE.match(stripped):
             words = stripped.split(None, 7)
-            at = 1 if stripped[0] == "@" else 5
-            if len(words) > at + 1:
-                yield number, words[at], words[at + 1]
+            time_field_count = 1 if stripped[0] == "@" else 5
+            if len(words) > time_field_count + 1:
+                yield number, words[time_field_count], words[time_field_count + 1]
 
 
 def read(text: str, *, timezone: str, users: bool = False, as_worker: bool = False) -> list[Entry]:
@@ -104,7 +118,7 @@ class _Reader:
     """
 
     def __init__(self, timezone: str, users: bool, as_worker: bool) -> None:
-        self._timezone, self._users, self._as_worker = timezone, users, as_worker
+        self._timezone, self._has_user_column, self._as_worker = timezone, users, as_worker
         self._variables: dict[str, str] = {}
         self._comment: list[str] = []
 
@@ -115,22 +129,22 @@ class _Reader:
                 self._add_comment(line.lstrip("# \t"))
                 continue
             if line and (variable := _VARIABLE.fullmatch(line)):
-                self._set(variable)
+                self._set_variable(variable)
             elif line:
                 try:
-                    yield self._planned(number, line)
+                    yield self._plan_line(number, line)
                 except UnsupportedEntry as error:
                     yield Refused(line=number, text=line, why=str(error))
             self._comment = []
 
-    def _set(self, found: re.Match[str]) -> None:
-        name = next(part for part in found.groups()[:3] if part is not None)
-        value = found[4].rstrip()
+    def _set_variable(self, match: re.Match[str]) -> None:
+        name = next(part for part in match.groups()[:3] if part is not None)
+        value = match[4].rstrip()
         quoted = _QUOTED.fullmatch(value)
         self._variables[name] = quoted[2] if quoted else value
 
-    def _planned(self, number: int, line: str) -> Planned:
-        when, rest = _split(line)
+    def _plan_line(self, number: int, line: str) -> Planned:
+        time_fields, rest = _split_time_fields(line)
         assumptions: list[str] = []
         if rest and _TIME_FIELD.fullmatch(extra := rest.split()[0]):
             raise UnsupportedEntry(
@@ -138,31 +152,31 @@ class _Reader:
                 "the command: remove the extra fields, or use `quorate schedules apply --cron`"
             )
         body: dict[str, Any] = {
-            "name": "command", **_timing(when), "timezone": self._variables.get("CRON_TZ")
+            "name": "command", **_timing(time_fields), "timezone": self._variables.get("CRON_TZ")
             or self._timezone, "overlap": "allow_all", "catchup": "skip", "max_retries": 0,
-            "timeout_seconds": WEEK_SECONDS, "queue_timeout_seconds": _queue_timeout(when),
+            "timeout_seconds": WEEK_SECONDS, "queue_timeout_seconds": _queue_timeout(time_fields),
             "tags": about(" ".join(self._comment)),
         }  # fmt: skip
-        if self._users:
-            user, rest = _user(rest)
-            assumptions += self._owned(body, user)
+        if self._has_user_column:
+            user, rest = _split_user(rest)
+            assumptions += self._apply_user(body, user)
         while flags := _FLAGS.match(rest):
             rest = rest[flags.end() :]
-            assumptions += _flagged(body, flags[0])
+            assumptions += _apply_flags(body, flags[0])
         if not rest:
             raise UnsupportedEntry(
                 "the crontab line has no command after the time fields: add one or delete the line"
             )
         if _FLOCK.match(rest):
             body["overlap"] = "skip"
-        body["payload"], more = self._payload(rest)
+        body["payload"], payload_notes = self._payload(rest)
         return Planned(
             line=number, text=line, body=body,
-            assumptions=[*assumptions, *more, *self._around(body)],
+            assumptions=[*assumptions, *payload_notes, *self._apply_variables(body)],
             mails=self._variables.get("MAILTO") != "",  # By default cron mails the user.
         )  # fmt: skip
 
-    def _owned(self, body: dict[str, Any], user: str) -> list[str]:
+    def _apply_user(self, body: dict[str, Any], user: str) -> list[str]:
         if self._as_worker:
             return [f"runs as the user of the worker that takes the job, not as {user}"]
         body["requires"] = {"user": user}
@@ -172,7 +186,7 @@ class _Reader:
         ]
 
     def _payload(self, rest: str) -> tuple[dict[str, Any], list[str]]:
-        command, stdin = _percent(rest)
+        command, stdin = _split_stdin(rest)
         shell = self._variables.get("SHELL") or "/bin/sh"
         assumptions = []
         if "\\\\" in rest:
@@ -193,7 +207,7 @@ class _Reader:
             payload["stdin"] = stdin
         return payload, assumptions
 
-    def _around(self, body: dict[str, Any]) -> list[str]:
+    def _apply_variables(self, body: dict[str, Any]) -> list[str]:
         """Applies the variables that affect the schedule itself, and returns notes about them."""
         assumptions = []
         if delay := self._variables.get("RANDOM_DELAY"):
@@ -202,9 +216,9 @@ class _Reader:
                     f"RANDOM_DELAY={delay} must be a number of minutes up to 1440"
                 )
             body["jitter_seconds"] = int(delay) * 60.0
-        if receivers := self._variables.get("MAILTO"):
+        if recipients := self._variables.get("MAILTO"):
             assumptions.append(
-                f"MAILTO={receivers}: output is not mailed (read it with `quorate jobs logs`); "
+                f"MAILTO={recipients}: output is not mailed (read it with `quorate jobs logs`); "
                 "--notify CHANNEL creates an alert for failures"
             )
         zone = self._variables.get("TZ")
@@ -222,21 +236,23 @@ class _Reader:
     def _add_comment(self, text: str) -> None:
         """Adds a comment line to the description. An empty comment, the column heading or a
         commented-out line resets the description."""
-        if _HEADING.fullmatch(text) or not re.search(r"\w", text) or _is_off(text):
+        if _HEADING.fullmatch(text) or not re.search(r"\w", text) or _is_commented_out_entry(text):
             self._comment = []
         else:
             self._comment.append(text.strip("#-=* \t"))
 
 
-def _is_off(comment: str) -> bool:
+def _is_commented_out_entry(comment: str) -> bool:
     try:
-        when, rest = _split(comment)
+        time_fields, rest = _split_time_fields(comment)
     except UnsupportedEntry:
         return False
-    return bool(rest) and (when[0] == "@" or all(re.match(r"[\d*]", each) for each in when.split()))
+    return bool(rest) and (
+        time_fields[0] == "@" or all(re.match(r"[\d*]", each) for each in time_fields.split())
+    )
 
 
-def _split(line: str) -> tuple[str, str]:
+def _split_time_fields(line: str) -> tuple[str, str]:
     """Returns the time fields, and the rest of the line."""
     if line.startswith("@"):
         word = line.split(None, 1)[0]
@@ -249,56 +265,61 @@ def _split(line: str) -> tuple[str, str]:
     return " ".join(fields[:5]), fields[5] if len(fields) > 5 else ""
 
 
-def _timing(when: str) -> dict[str, Any]:
-    if when == "@reboot":
+def _timing(time_fields: str) -> dict[str, Any]:
+    if time_fields == "@reboot":
         raise UnsupportedEntry(
             "@reboot refers to one machine, so a cluster has no equivalent: start the command with "
             "systemd (`systemctl enable`), and remove the line or pass --skip-invalid"
         )
-    if when[0] == "@" and when[1:].isdecimal() and int(when[1:]):
-        return {"every_seconds": float(when[1:])}
-    if when[0] == "@" and when not in _KEPT and when not in _WORDS:
+    if time_fields[0] == "@" and time_fields[1:].isdecimal() and int(time_fields[1:]):
+        return {"every_seconds": float(time_fields[1:])}
+    if (
+        time_fields[0] == "@"
+        and time_fields not in _NATIVE_DESCRIPTORS
+        and time_fields not in _TRANSLATED_DESCRIPTORS
+    ):
         raise UnsupportedEntry(
-            f"the cron schedule {when} is unknown: write five fields, or one of {' '.join(_KEPT)}"
+            f"the cron schedule {time_fields} is unknown: write five fields, or one of "
+            f"{' '.join(_NATIVE_DESCRIPTORS)}"
         )
-    if when[0] == "@":
-        return {"schedule": _WORDS.get(when, when)}
-    fields = enumerate(when.split(), MINUTE)
-    return {"schedule": " ".join(_field(place, text) for place, text in fields)}
+    if time_fields[0] == "@":
+        return {"schedule": _TRANSLATED_DESCRIPTORS.get(time_fields, time_fields)}
+    fields = enumerate(time_fields.split(), MINUTE)
+    return {"schedule": " ".join(_field(field_index, text) for field_index, text in fields)}
 
 
-def _field(place: int, text: str) -> str:
+def _field(field_index: int, text: str) -> str:
     """Translates one time field. Quorate combines the day fields as cron does, so each field can be
     translated by itself."""
-    low, high = LIMITS[place]
+    low, high = LIMITS[field_index]
     if "~" in text:  # In Cronie and OpenBSD, `0~30` is a value that is drawn once.
         return _RANDOM.sub(lambda m: f"H({m[1] or low}-{m[2] or high}){m[3] or ''}", text)
     # Cronie reads `fri-sun` as 5-7. In Debian's cron that range matches no day.
     plain = re.sub(r"(?i)(?<![a-z])(?!sun)([a-z]+|[1-6])-(?:sun[a-z]*|0)\b", r"\1-7", text)
     try:
-        selected = expand(place, plain if place == WEEKDAY else text, has_day_7=True)
+        selected = expand(field_index, plain if field_index == WEEKDAY else text, has_day_7=True)
     except BackwardRange:
         raise
     except UnsupportedEntry:
         return text  # It may be an extension such as `L` or `5#2`. The cluster validates it.
-    found = spelled(place, Field(text, selected))
+    translated = spelled(field_index, Field(text, selected))
     # A leading star changes how days combine and how clock changes are handled, so it is preserved.
-    if text.startswith("*") and not found.startswith("*"):
-        return f"*/{high - low + 1},{found}"
-    return f"{low}-{high}" if found == "*" and not text.startswith("*") else found
+    if text.startswith("*") and not translated.startswith("*"):
+        return f"*/{high - low + 1},{translated}"
+    return f"{low}-{high}" if translated == "*" and not text.startswith("*") else translated
 
 
-def _queue_timeout(when: str) -> float:
+def _queue_timeout(time_fields: str) -> float:
     """Returns how many seconds a run may wait for a worker. Cron skips runs while its machine is
     off. Without a limit, hundreds of runs would start at once when the first worker connects."""
-    known = {"@hourly": ("0", "*"), **dict.fromkeys(_KEPT[1:], ("0", "0"))}
-    minute, hour = known.get(when) or (*when.split(), "*")[:2]
+    descriptor_times = {"@hourly": ("0", "*"), **dict.fromkeys(_NATIVE_DESCRIPTORS[1:], ("0", "0"))}
+    minute, hour = descriptor_times.get(time_fields) or (*time_fields.split(), "*")[:2]
     if not _ONE_VALUE.fullmatch(minute):
         return 600.0
     return 86_400.0 if _ONE_VALUE.fullmatch(hour) else 3_600.0
 
 
-def _user(rest: str) -> tuple[str, str]:
+def _split_user(rest: str) -> tuple[str, str]:
     user, _, command = rest.replace("\t", " ").partition(" ")
     if not _USER.fullmatch(user):
         raise UnsupportedEntry(
@@ -308,14 +329,14 @@ def _user(rest: str) -> tuple[str, str]:
     return re.split("[:/]", user)[0], rest[len(user) :].strip() if command else ""
 
 
-def _flagged(body: dict[str, Any], flags: str) -> Sequence[str]:
+def _apply_flags(body: dict[str, Any], flags: str) -> Sequence[str]:
     """Applies the BSD flags. `-n` (no mail after a success) needs no translation."""
     if "s" in flags:
         body["overlap"] = "skip"
     return ["-q is dropped: every run is recorded as a job"] if "q" in flags else []
 
 
-def _percent(text: str) -> tuple[str, str | None]:
+def _split_stdin(text: str) -> tuple[str, str | None]:
     """Returns the command and its standard input. The first unescaped % ends the command, and each
     later one is a line break. In the command, Debian's cron also turns two backslashes into one."""
     escaped = re.match(r"(?:[^\\%]|\\.?)*", text)

@@ -64,7 +64,7 @@ def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
                     "the Dkron job is its own ancestor, so it never runs: correct `parent_job`"
                 )
             if not parent:
-                entries.append(_planned(job, children, timezone))
+                entries.append(_plan_job(job, children, timezone))
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             why = f"the job has no {error}" if isinstance(error, KeyError) else str(error)
             entries.append(Refused(line=line_of(job), text=_describe_job(job), name=name, why=why))
@@ -86,13 +86,13 @@ def _describe_job(job: Mapping[str, Any]) -> str:
     return f"{job.get('schedule')} {what}"
 
 
-def _planned(
+def _plan_job(
     job: Mapping[str, Any], children: Mapping[str, list[dict[str, Any]]], timezone: str
 ) -> Planned:
     assumptions: list[str] = []
     body: dict[str, Any] = {
-        **_work(job, assumptions), **_timing(job, timezone, assumptions), "catchup": "skip",
-        "overlap": _overlap(job),
+        **_job_definition(job, assumptions), **_timing(job, timezone, assumptions),
+        "catchup": "skip", "overlap": _overlap(job),
     }  # fmt: skip
     if _flag(job, "disabled"):
         body |= SWITCHED_OFF
@@ -101,8 +101,8 @@ def _planned(
             body[name] = to_rfc3339(job[field])
     if _flag(job, "ephemeral"):
         body["max_executions"] = 1
-    if following := _following(job["name"], children, assumptions, {job["name"]}):
-        body["on_success"] = following
+    if successor := _success_job(job["name"], children, assumptions, {job["name"]}):
+        body["on_success"] = successor
     if job.get("processors"):
         names = ", ".join(job["processors"])
         assumptions.append(
@@ -135,27 +135,30 @@ def _overlap(job: Mapping[str, Any]) -> str:
     return OVERLAPS[policy.lower()]
 
 
-def _following(
-    name: str, children: Mapping[str, list[dict[str, Any]]], assumptions: list[str], above: set[str]
+def _success_job(
+    name: str,
+    children: Mapping[str, list[dict[str, Any]]],
+    assumptions: list[str],
+    ancestors: set[str],
 ) -> dict[str, Any] | None:
     """Returns the job that runs after a success of `name`, with its own successors."""
-    found = []
+    enabled = []
     for child in children.get(name, []):
         if _flag(child, "disabled"):
             assumptions.append(
                 f"{child['name']} is disabled, so it and its own children are left out"
             )
         else:
-            found.append(child)
-    if not found:
+            enabled.append(child)
+    if not enabled:
         return None
-    names = [each["name"] for each in found]
-    if len(found) > 1:
+    names = [each["name"] for each in enabled]
+    if len(enabled) > 1:
         raise UnsupportedEntry(
             f"the Dkron job {name} has several children ({', '.join(names)}), but only one job "
             "can follow a job: make a workflow of them"
         )
-    if names[0] in above:
+    if names[0] in ancestors:
         raise UnsupportedEntry(
             f"the Dkron job {names[0]} is its own ancestor: correct `parent_job`"
         )
@@ -163,8 +166,8 @@ def _following(
         f"{names[0]} runs after each success of {name}, and has no schedule of its own"
     )
     try:
-        body = _work(found[0], assumptions)
-        if _overlap(found[0]) == "skip":
+        body = _job_definition(enabled[0], assumptions)
+        if _overlap(enabled[0]) == "skip":
             assumptions.append(
                 f"runs of {names[0]} may overlap: `forbid` applies only to a schedule"
             )
@@ -172,11 +175,11 @@ def _following(
         raise UnsupportedEntry(
             f"the Dkron child job {names[0]} cannot be imported: {error}"
         ) from None
-    following = _following(names[0], children, assumptions, {*above, names[0]})
-    return {**body, "on_success": following} if following else body
+    successor = _success_job(names[0], children, assumptions, {*ancestors, names[0]})
+    return {**body, "on_success": successor} if successor else body
 
 
-def _work(job: Mapping[str, Any], assumptions: list[str]) -> dict[str, Any]:
+def _job_definition(job: Mapping[str, Any], assumptions: list[str]) -> dict[str, Any]:
     """Returns the task, payload and options of a job, whether it has a schedule or a parent."""
     config = {str(name): value for name, value in (job.get("executor_config") or {}).items()}
     readers = {"shell": _shell, "http": _http}
@@ -241,18 +244,20 @@ def _timing(job: Mapping[str, Any], timezone: str, assumptions: list[str]) -> di
         )
     upcoming = str(job.get("next") or NEVER)
     fired_at = None if upcoming.startswith(NEVER) else datetime.fromisoformat(upcoming)
-    found = go_timing(_with_hashes(text, str(job["name"])), zone, fired_at=fired_at)
-    if "every_seconds" in found and fired_at is None:
+    timing = go_timing(_with_hashes(text, str(job["name"])), zone, fired_at=fired_at)
+    if "every_seconds" in timing and fired_at is None:
         assumptions.append(UNANCHORED)
-    return found
+    return timing
 
 
 def _with_hashes(text: str, name: str) -> str:
     """Replaces each `~` with the value that Dkron derives from the job's name."""
     words, total = text.split(), sum(map(ord, name))
-    for back, (modulus, offset) in enumerate(reversed(HASH_RANGES), 1):
-        if back <= field_count(text):
-            words[-back] = words[-back].replace("~", str(total % modulus + offset))
+    for index_from_end, (modulus, offset) in enumerate(reversed(HASH_RANGES), 1):
+        if index_from_end <= field_count(text):
+            words[-index_from_end] = words[-index_from_end].replace(
+                "~", str(total % modulus + offset)
+            )
     return " ".join(words)
 
 
@@ -282,11 +287,12 @@ def _http(config: Mapping[str, Any]) -> tuple[str, dict[str, Any], float]:
             f"expectBody={config['expectBody']} checks the response body, which the task http "
             "cannot do: let the server report failure with a status code, or write a task"
         )
-    if kept := [
+    if tls_settings := [
         name for name in config if name.startswith("tls") and config[name] not in ("", "false")
     ]:
         raise UnsupportedEntry(
-            f"Dkron's setting {kept[0]} is not an option of the task http: write a task for it"
+            f"Dkron's setting {tls_settings[0]} is not an option of the task http: write a task "
+            "for it"
         )
     payload: dict[str, Any] = {"url": config["url"], "method": config.get("method") or "GET"}
     lines = json.loads(config.get("headers") or "[]") or []

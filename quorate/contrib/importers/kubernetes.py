@@ -32,22 +32,27 @@ RETRY = {"strategy": "exponential", "base_seconds": 10.0, "max_seconds": 360.0, 
 RETRIES, RETRIES_MAX = 6, 100
 UNSUPPORTED = ("podFailurePolicy", "successPolicy", "backoffLimitPerIndex", "managedBy")
 EVERYWHERE = ("kubernetes.io/os", "kubernetes.io/arch")  # node labels that select no worker
-_AMOUNT = re.compile(r"([\d.]+(?:e\d+)?)(m|[kMGTP]i?)?")
+_QUANTITY = re.compile(r"([\d.]+(?:e\d+)?)(m|[kMGTP]i?)?")
 _UNITS = {"": 1.0, "m": 1e-3, **{unit: 1000.0**n for n, unit in enumerate("kMGTP", 1)}}
 _BINARY = {f"{unit}i": 1024.0**n for n, unit in enumerate("KMGTP", 1)}
 
 
 def is_kubernetes(documents: Iterable[Document]) -> bool:
-    return any("apiVersion" in each or each.get("kind") == "CronJob" for each in _tops(documents))
+    return any(
+        "apiVersion" in each or each.get("kind") == "CronJob"
+        for each in _top_level_objects(documents)
+    )
 
 
 def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = False) -> list[Entry]:
     """Returns the CronJobs among the documents. `timezone` is that of the controller manager, which
     applies to a CronJob without `timeZone`."""
-    objects = [found for each in _tops(documents) for found in _flattened(each, line_of(each))]
+    objects = [
+        found for each in _top_level_objects(documents) for found in _flattened(each, line_of(each))
+    ]
     scheduled = [(line, value) for line, value in objects if _has_schedule(value)]
     values = Values(value for _, value in objects if isinstance(value.get("metadata"), dict))
-    is_mixed = len({_namespace(value) for _, value in scheduled}) > 1
+    has_several_namespaces = len({_namespace(value) for _, value in scheduled}) > 1
     entries: list[Entry] = []
     for line, value in scheduled:
         text, name, assumptions = _describe_object(value), _name(value), list[str]()
@@ -57,7 +62,7 @@ def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = Fals
             if on_worker or not pod["containers"][0].get("image"):
                 body |= _as_command(pod, _namespace(value), values, assumptions)
             else:
-                body |= _as_pod(value, body["timeout_seconds"], is_mixed, assumptions)
+                body |= _as_pod(value, body["timeout_seconds"], has_several_namespaces, assumptions)
             entries.append(
                 Planned(line=line, text=text, name=name, body=body, assumptions=assumptions)
             )
@@ -72,7 +77,7 @@ def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = Fals
     return entries
 
 
-def _tops(documents: Iterable[Document]) -> Iterator[dict[str, Any]]:
+def _top_level_objects(documents: Iterable[Document]) -> Iterator[dict[str, Any]]:
     """Yields the top-level objects. A document may also be an array of them, as `jq .items`
     prints."""
     for _, value in documents:
@@ -193,26 +198,26 @@ def _timing(value: Mapping[str, Any], timezone: str, assumptions: list[str]) -> 
     text = str(spec["schedule"])
     if (count := field_count(text)) not in (0, 5):
         raise UnsupportedEntry(f"the schedule has {count} fields, but Kubernetes requires five")
-    last = (value.get("status") or {}).get("lastScheduleTime")
-    since = last or _metadata(value, "creationTimestamp")
+    last_scheduled = (value.get("status") or {}).get("lastScheduleTime")
+    since = last_scheduled or _metadata(value, "creationTimestamp")
     fired_at = datetime.fromisoformat(since) if since else None
-    found = go_timing(text, spec.get("timeZone") or timezone, fired_at=fired_at)
-    if "every_seconds" in found and fired_at is None:
+    timing = go_timing(text, spec.get("timeZone") or timezone, fired_at=fired_at)
+    if "every_seconds" in timing and fired_at is None:
         assumptions.append(UNANCHORED)
-    return found
+    return timing
 
 
 def _as_pod(
-    value: Mapping[str, Any], seconds: float, is_mixed: bool, assumptions: list[str]
+    value: Mapping[str, Any], seconds: float, has_several_namespaces: bool, assumptions: list[str]
 ) -> dict[str, Any]:
     """Returns the job fields for a CronJob that runs as a pod. A worker submits Jobs to one
-    namespace, so a label routes the job to the right worker. `is_mixed`: the file has CronJobs of
-    several namespaces."""
+    namespace, so a label routes the job to the right worker. `has_several_namespaces`: the file has
+    CronJobs of several namespaces."""
     namespace = _metadata(value, "namespace")
     payload = payload_of(value["spec"]["jobTemplate"], namespace, seconds, assumptions)
     body: dict[str, Any] = {"name": "kubernetes", "payload": payload}
     flags = f"--kubernetes {namespace or 'NAMESPACE'}"
-    if namespace and (is_mixed or namespace != "default"):
+    if namespace and (has_several_namespaces or namespace != "default"):
         body["requires"] = {"namespace": namespace}
         flags += f" --label namespace={namespace}"
     assumptions.append(f"runs as a Kubernetes Job, and needs `quorate worker {flags}`")
@@ -289,23 +294,23 @@ def _resources(container: Mapping[str, Any]) -> dict[str, float]:
     as `nvidia.com/gpu` by their last word. For devices, a limit also counts as a request."""
     declared = container.get("resources") or {}
     limits = {name: each for name, each in (declared.get("limits") or {}).items() if "/" in name}
-    found = {}
+    resources = {}
     for name, amount in {**limits, **(declared.get("requests") or {})}.items():
         if name in ("cpu", "memory") or "/" in name:
-            value = _amount(str(amount)) / (1e6 if name == "memory" else 1)
-            ours = "memory_mb" if name == "memory" else name.rpartition("/")[2]
-            found[ours] = max(0.001, round(value, 3))
-    return found
+            value = _parse_quantity(str(amount)) / (1e6 if name == "memory" else 1)
+            resource_name = "memory_mb" if name == "memory" else name.rpartition("/")[2]
+            resources[resource_name] = max(0.001, round(value, 3))
+    return resources
 
 
-def _amount(text: str) -> float:
-    found = _AMOUNT.fullmatch(text)
-    if found is None:
+def _parse_quantity(text: str) -> float:
+    match = _QUANTITY.fullmatch(text)
+    if match is None:
         raise UnsupportedEntry(
             f"{text!r} is not a valid quantity for a Kubernetes resource request: write 500m, 2 "
             "or 256Mi"
         )
-    return float(found[1]) * (_UNITS | _BINARY)[found[2] or ""]
+    return float(match[1]) * (_UNITS | _BINARY)[match[2] or ""]
 
 
 # -- container env variables -----------------------------------------------------------------------
@@ -325,16 +330,16 @@ class Values:
     def __init__(self, values: Iterable[Mapping[str, Any]]) -> None:
         self._by_object: dict[Object, dict[str, str]] = {}
         for value in values:
-            kind, about = value.get("kind"), value.get("metadata") or {}
+            kind, metadata = value.get("kind"), value.get("metadata") or {}
             if kind == "ConfigMap":
-                found = {str(name): str(text) for name, text in (value.get("data") or {}).items()}
+                data = {str(name): str(text) for name, text in (value.get("data") or {}).items()}
             elif kind == "Secret":
                 names = [*(value.get("data") or ()), *(value.get("stringData") or ())]
-                found = {str(name): "" for name in names}
+                data = {str(name): "" for name in names}
             else:
                 continue
-            namespace = about.get("namespace") or "default"
-            self._by_object[kind, namespace, str(about.get("name"))] = found
+            namespace = metadata.get("namespace") or "default"
+            self._by_object[kind, namespace, str(metadata.get("name"))] = data
 
     def environment(
         self, container: Mapping[str, Any], namespace: str, assumptions: list[str]
@@ -348,10 +353,10 @@ class Values:
             prefix = each.get("prefix") or ""
             for kind, field in (("ConfigMap", "configMapRef"), ("Secret", "secretRef")):
                 if reference := each.get(field):
-                    found = self._object(kind, namespace, reference)
+                    data = self._object(kind, namespace, reference)
                     env |= {
                         f"{prefix}{key}": _value(kind, reference["name"], key, text, assumptions)
-                        for key, text in found.items()
+                        for key, text in data.items()
                     }
         for each in container.get("env") or ():
             source = each.get("valueFrom")
@@ -359,20 +364,20 @@ class Values:
                 value = each.get("value")
                 env[each["name"]] = expanded("" if value is None else text_of(value), env)
             elif (
-                found_value := self._referred(each["name"], source, namespace, assumptions)
+                resolved := self._resolve_reference(each["name"], source, namespace, assumptions)
             ) is not None:
-                env[each["name"]] = found_value
+                env[each["name"]] = resolved
         return env
 
-    def _referred(
+    def _resolve_reference(
         self, name: str, source: Mapping[str, Any], namespace: str, assumptions: list[str]
     ) -> str | None:
         if reference := source.get("secretKeyRef"):
             return _value("Secret", reference["name"], reference["key"], "", assumptions)
         if reference := source.get("configMapKeyRef"):
-            found = self._object("ConfigMap", namespace, reference)
-            if reference["key"] in found or reference.get("optional"):
-                return found.get(reference["key"])
+            data = self._object("ConfigMap", namespace, reference)
+            if reference["key"] in data or reference.get("optional"):
+                return data.get(reference["key"])
             raise UnsupportedEntry(
                 f"the ConfigMap {reference['name']} has no key {reference['key']}"
             )
@@ -383,13 +388,13 @@ class Values:
         )
 
     def _object(self, kind: str, namespace: str, reference: Mapping[str, Any]) -> Mapping[str, str]:
-        found = self._by_object.get((kind, namespace, reference["name"]))
-        if found is None and not reference.get("optional"):
+        data = self._by_object.get((kind, namespace, reference["name"]))
+        if data is None and not reference.get("optional"):
             raise UnsupportedEntry(
                 f"the CronJob uses the {kind} {reference['name']}, which is not in this file: "
                 f"export it too, with `kubectl get cronjobs,{kind.lower()}s -o yaml`"
             )
-        return found or {}
+        return data or {}
 
 
 def _value(kind: str, name: str, key: str, text: str, assumptions: list[str]) -> str:
@@ -413,19 +418,19 @@ def text_of(value: Any) -> str:
 def expanded(text: str, env: Mapping[str, str]) -> str:
     """Expands `$(NAME)` as the kubelet does. An unknown name is kept, and `$$` becomes `$`."""
 
-    def put(found: re.Match[str]) -> str:
-        if found[1] == "$":
+    def substitute(match: re.Match[str]) -> str:
+        if match[1] == "$":
             return "$"
-        value = env.get(found[2], found[0])
-        if _SECRET in value and re.match(r"[\w-]", text[found.end() :]):
+        value = env.get(match[2], match[0])
+        if _SECRET in value and re.match(r"[\w-]", text[match.end() :]):
             raise UnsupportedEntry(
-                f"the CronJob's variable {found[0]} is a secret, and after the import the text "
+                f"the CronJob's variable {match[0]} is a secret, and after the import the text "
                 "that follows it would become part of the secret's name: let a shell expand it, "
-                f"as ${{{found[2]}}}"
+                f"as ${{{match[2]}}}"
             )
         return value
 
-    return _VARIABLE.sub(put, text)
+    return _VARIABLE.sub(substitute, text)
 
 
 # -- kubernetes job payload ------------------------------------------------------------------------
@@ -456,7 +461,7 @@ def payload_of(
     for each in (container, *(pod.get("initContainers") or ())):
         _check_strings(each)
     name = container.get("name")
-    _rename(pod, container)
+    _rename_container(pod, container)
     if container.get("env"):
         container["env"] = _without_duplicates(container["env"])
     if pod.pop("restartPolicy", None) == "OnFailure":
@@ -466,16 +471,16 @@ def payload_of(
     pod["terminationGracePeriodSeconds"] = grace
     if grace > GRACE_SECONDS_DEFAULT:
         assumptions.append(f"a cancelled job gets {GRACE_SECONDS_MAX:g} s to stop, not {grace} s")
-    about_pod, about_job = _template_metadata(template), _template_metadata(job_template)
-    if f"{APPARMOR}{name}" in (annotations := about_pod.get("annotations", {})):
+    pod_metadata, job_metadata = _template_metadata(template), _template_metadata(job_template)
+    if f"{APPARMOR}{name}" in (annotations := pod_metadata.get("annotations", {})):
         annotations[f"{APPARMOR}{MAIN}"] = annotations.pop(f"{APPARMOR}{name}")
     if namespace:  # Kubernetes rejects the Job if a worker for another namespace submits it.
-        about_job["namespace"] = namespace
+        job_metadata["namespace"] = namespace
     manifest: dict[str, Any] = {"spec": {"template": {"spec": pod}}}
-    if about_pod:
-        manifest["spec"]["template"]["metadata"] = about_pod
-    if about_job:
-        manifest["metadata"] = about_job
+    if pod_metadata:
+        manifest["spec"]["template"]["metadata"] = pod_metadata
+    if job_metadata:
+        manifest["metadata"] = job_metadata
     return {
         "image": text_of(container.pop("image")),
         "manifest": manifest,
@@ -505,7 +510,7 @@ def _check_strings(container: Mapping[str, Any]) -> None:
             text_of(variable["value"])
 
 
-def _rename(pod: Mapping[str, Any], container: dict[str, Any]) -> None:
+def _rename_container(pod: Mapping[str, Any], container: dict[str, Any]) -> None:
     """Renames the container and references to it to `main`, because the task follows the container
     of that name."""
     if any(each.get("name") == MAIN for each in pod.get("initContainers") or ()):
@@ -525,12 +530,12 @@ def _rename(pod: Mapping[str, Any], container: dict[str, Any]) -> None:
 def _without_duplicates(env: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     """Removes duplicate environment variables. The task merges variables by name. In Kubernetes the
     last definition of a name wins."""
-    last = {each["name"]: each for each in env}
+    last_by_name = {each["name"]: each for each in env}
     values = " ".join(each.get("value") or "" for each in env)
     for each in env:
-        if last[each["name"]] is not each and f"$({each['name']})" in values:
+        if last_by_name[each["name"]] is not each and f"$({each['name']})" in values:
             raise UnsupportedEntry(
                 f"the CronJob's environment variable {each['name']} is defined twice and used in "
                 "a value: give one of the definitions another name"
             )
-    return [each for each in env if last[each["name"]] is each]
+    return [each for each in env if last_by_name[each["name"]] is each]

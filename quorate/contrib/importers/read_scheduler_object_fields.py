@@ -27,9 +27,9 @@ def of_json(value: Mapping[str, Any]) -> Any:
 
 def made(reference: str, state: Any) -> UnbuiltObject:
     """Returns an `UnbuiltObject` with this state for the class at `module:name`."""
-    found = UnbuiltObject(safe_pickle.GlobalName(reference.replace(":", ".")), ())
-    found.state = state
-    return found
+    unbuilt = UnbuiltObject(safe_pickle.GlobalName(reference.replace(":", ".")), ())
+    unbuilt.state = state
+    return unbuilt
 
 
 def kind(value: Any) -> str:
@@ -59,8 +59,8 @@ def zone_name(value: Any) -> str | None:
         if value.kind in ("pytz._UTC", "datetime.timezone"):
             is_utc = not value.args or moment_span(value.args[0]) == timedelta()
             return "UTC" if is_utc else None
-        named = value.args[0] if value.args else value.fields().get("key")
-        return named if isinstance(named, str) else None
+        name = value.args[0] if value.args else value.fields().get("key")
+        return name if isinstance(name, str) else None
     if isinstance(value, tzinfo) and value.utcoffset(None) == timedelta():
         return "UTC"
     return getattr(value, "key", None) or getattr(value, "zone", None)
@@ -87,31 +87,31 @@ def moment_span(value: Any) -> timedelta | None:
 
 def moment(value: Any) -> datetime | None:
     """Returns a datetime with its time zone (UTC if it has none), and None for other values."""
-    found = _datetime(value)
-    return found.replace(tzinfo=UTC) if found and found.tzinfo is None else found
+    timestamp = _datetime(value)
+    return timestamp.replace(tzinfo=UTC) if timestamp and timestamp.tzinfo is None else timestamp
 
 
 def _datetime(value: Any) -> datetime | None:
     if isinstance(value, UnbuiltObject) and value.kind == "datetime.datetime":
         raw, *rest = value.args
-        return _of_bytes(raw).replace(tzinfo=_tzinfo(rest[0]) if rest else None)
+        return _decode_datetime(raw).replace(tzinfo=_tzinfo(rest[0]) if rest else None)
     return value if isinstance(value, datetime) else None
 
 
 def _tzinfo(value: Any) -> tzinfo:
     """Decodes a pickled time zone. pytz stores the offset that applies to this particular
     datetime."""
-    maker, args = (value.kind, value.args) if isinstance(value, UnbuiltObject) else ("", ())
-    if maker == "datetime.timezone":
+    constructor, args = (value.kind, value.args) if isinstance(value, UnbuiltObject) else ("", ())
+    if constructor == "datetime.timezone":
         return timezone(moment_span(args[0]) or timedelta())
-    if maker == "pytz._p" and len(args) > 1:
+    if constructor == "pytz._p" and len(args) > 1:
         return timezone(timedelta(seconds=args[1]))
-    if maker == "pytz.FixedOffset":
+    if constructor == "pytz.FixedOffset":
         return timezone(timedelta(minutes=args[0]))
     return zone(required_zone(value)).info
 
 
-def _of_bytes(raw: bytes) -> datetime:
+def _decode_datetime(raw: bytes) -> datetime:
     """Decodes the pickled form of a datetime: year, month, day, hour, minute, second,
     microseconds."""
     if len(raw) != 10:

@@ -45,7 +45,7 @@ PARTS = (
     ("total_timeout_seconds",), ("catchup_window_seconds",), ("resources",), ("start_at",),
     ("end_at",), ("max_executions",), ("on_success",), ("queue_timeout_seconds",), ("dst",),
 )  # fmt: skip
-_KNOWN = frozenset(name for part in PARTS for name in part)
+_HASHED_FIELDS = frozenset(name for part in PARTS for name in part)
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,31 +105,36 @@ def steps(
     """Returns the steps for one source. `stored` are all existing schedules. `unread` are the names
     of refused entries, which are still in the source and must not be treated as removed."""
     tag = source_tag(source)
-    own = [view for view in stored if tag in view.tags]
-    contents = [content(each) for each in planned]
-    found = _matched(planned, contents, own)
-    _match_lines(planned, found, [v for v in stored if _is_stray(v)], _job, may_repeat=True)
-    taken = {view.schedule_id for view in stored}
+    imported = [view for view in stored if tag in view.tags]
+    fingerprints = [content(entry) for entry in planned]
+    matches = _match_entries(planned, fingerprints, imported)
+    _match_lines(
+        planned, matches, [v for v in stored if _lacks_source_tag(v)], _job_key, may_repeat=True
+    )
+    used_ids = {view.schedule_id for view in stored}
     result = []
-    for at, (each, now) in enumerate(zip(planned, contents, strict=True)):
-        body = {**each.body, "tags": [*(each.body.get("tags") or ()), tag, now]}
-        if before := found.get(at):
+    for index, (entry, fingerprint) in enumerate(zip(planned, fingerprints, strict=True)):
+        body = {**entry.body, "tags": [*(entry.body.get("tags") or ()), tag, fingerprint]}
+        if before := matches.get(index):
             step = Step(
-                does="keep" if now in before.tags else "change", id=before.schedule_id,
-                planned=each, body=body, before=before, changes=_changes(before, now, body),
+                does="keep" if fingerprint in before.tags else "change", id=before.schedule_id,
+                planned=entry, body=body, before=before,
+                changes=_changes(before, fingerprint, body),
             )  # fmt: skip
         else:
-            step = Step(does="create", id=_new_id(each, source, taken), planned=each, body=body)
-            taken.add(step.id)
+            step = Step(
+                does="create", id=_new_id(entry, source, used_ids), planned=entry, body=body
+            )
+            used_ids.add(step.id)
         result.append(step)
-    there = {step.id for step in result}
+    planned_ids = {step.id for step in result}
     names = {name_tag(name) for name in unread}
-    left = [
+    removed = [
         view
-        for view in own
-        if view.schedule_id not in there and names.isdisjoint(map(name_part, view.tags))
+        for view in imported
+        if view.schedule_id not in planned_ids and names.isdisjoint(map(name_part, view.tags))
     ]
-    return [*result, *(Step(does="pause", id=view.schedule_id, before=view) for view in left)]
+    return [*result, *(Step(does="pause", id=view.schedule_id, before=view) for view in removed)]
 
 
 def elsewhere(
@@ -140,25 +145,27 @@ def elsewhere(
     Returns pairs of schedule id and source name. Importing the file again would run these schedules
     twice.
     """
-    tag, contents = source_tag(source), [content(each) for each in planned]
-    places = {_where(each.body) for each in planned}
-    lines = {(_where(each.body), _line(each.body)) for each in planned if not each.name}
+    tag, fingerprints = source_tag(source), [content(each) for each in planned]
+    routings = {_routing_hash(each.body) for each in planned}
+    lines = {(_routing_hash(each.body), _line_key(each.body)) for each in planned if not each.name}
     equal, moved = [], []
     for view in stored:
-        other = next((tag for tag in view.tags if tag.startswith(SOURCE)), tag)
-        if view.paused or other == tag:
+        other_tag = next((tag for tag in view.tags if tag.startswith(SOURCE)), tag)
+        if view.paused or other_tag == tag:
             continue
         body = _fields(view)
-        if (_where(body), _line(body)) in lines or not set(contents).isdisjoint(view.tags):
+        if (_routing_hash(body), _line_key(body)) in lines or not set(fingerprints).isdisjoint(
+            view.tags
+        ):
             equal.append(view)
-        elif _path(other) == _path(tag) != "" and _where(body) in places:
+        elif _path(other_tag) == _path(tag) != "" and _routing_hash(body) in routings:
             moved.append(view)  # A container or CI runner has a new host name each time.
-    found = [*equal, *_matched(planned, contents, moved).values()]
+    duplicates = [*equal, *_match_entries(planned, fingerprints, moved).values()]
     return [
-        (view.schedule_id, other.removeprefix(SOURCE))
-        for view in found
-        for other in view.tags
-        if other.startswith(SOURCE)
+        (view.schedule_id, other_tag.removeprefix(SOURCE))
+        for view in duplicates
+        for other_tag in view.tags
+        if other_tag.startswith(SOURCE)
     ]
 
 
@@ -169,144 +176,144 @@ def _path(tag: str) -> str:
     return path if path.startswith("/") and not path.startswith("//") else ""
 
 
-def _where(body: Mapping[str, Any]) -> str:
+def _routing_hash(body: Mapping[str, Any]) -> str:
     """Returns a hash of the queue and labels that select the workers."""
     return short_hash([body.get("queue") or "default", body.get("requires") or {}])
 
 
-def _changes(before: ScheduleView, now: str, body: Mapping[str, Any]) -> dict[str, Any]:
+def _changes(before: ScheduleView, fingerprint: str, body: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the changed fields. Tags that were added by hand are kept."""
-    old = next((tag for tag in before.tags if tag.startswith(CONTENT)), "")
-    given = [tag for tag in before.tags if not tag.startswith((ABOUT, SOURCE, CONTENT))]
-    tags = list(dict.fromkeys([*given, *body["tags"]]))
-    return {**changes(old, now, body), "tags": tags}
+    old_fingerprint = next((tag for tag in before.tags if tag.startswith(CONTENT)), "")
+    manual_tags = [tag for tag in before.tags if not tag.startswith((ABOUT, SOURCE, CONTENT))]
+    tags = list(dict.fromkeys([*manual_tags, *body["tags"]]))
+    return {**changes(old_fingerprint, fingerprint, body), "tags": tags}
 
 
-def _is_stray(view: ScheduleView) -> bool:
+def _lacks_source_tag(view: ScheduleView) -> bool:
     """Returns whether an active schedule has no source tag, perhaps because its tags were
     replaced."""
     return not view.paused and not any(tag.startswith(SOURCE) for tag in view.tags)
 
 
-def _matched(
-    planned: Sequence[Planned], contents: Sequence[str], own: Sequence[ScheduleView]
+def _match_entries(
+    planned: Sequence[Planned], fingerprints: Sequence[str], imported: Sequence[ScheduleView]
 ) -> dict[int, ScheduleView]:
     """Returns the matching stored schedule for each index of `planned` that has one."""
-    found: dict[int, ScheduleView] = {}
-    pools = [v for v in own if not has_left(v)], [v for v in own if has_left(v)]
+    matches: dict[int, ScheduleView] = {}
+    pools = [v for v in imported if not has_left(v)], [v for v in imported if has_left(v)]
     for pool in pools:  # Active schedules are matched before those that an import has paused.
-        _match_equal(contents, found, pool)
+        _match_equal(fingerprints, matches, pool)
     for pool in pools:
-        _match_names(planned, contents, found, pool)
-        _match_lines(planned, found, pool, _line, may_repeat=True)
-        _match_lines(planned, found, pool, _work)
-        _match_lines(planned, found, pool, _about)
-        _match_lines(planned, found, pool, _when, _are_similar)
-    return found
+        _match_names(planned, fingerprints, matches, pool)
+        _match_lines(planned, matches, pool, _line_key, may_repeat=True)
+        _match_lines(planned, matches, pool, _task_hash)
+        _match_lines(planned, matches, pool, _description_tag)
+        _match_lines(planned, matches, pool, _timing_key, _are_similar)
+    return matches
 
 
 def _unmatched(
-    found: Mapping[int, ScheduleView], pool: Iterable[ScheduleView]
+    matches: Mapping[int, ScheduleView], pool: Iterable[ScheduleView]
 ) -> list[ScheduleView]:
-    taken = {view.schedule_id for view in found.values()}
-    return [view for view in pool if view.schedule_id not in taken]
+    matched_ids = {view.schedule_id for view in matches.values()}
+    return [view for view in pool if view.schedule_id not in matched_ids]
 
 
 def _match_equal(
-    contents: Sequence[str], found: dict[int, ScheduleView], pool: Sequence[ScheduleView]
+    fingerprints: Sequence[str], matches: dict[int, ScheduleView], pool: Sequence[ScheduleView]
 ) -> None:
     """Matches each unmatched entry with a schedule that has the same fingerprint, and adds the
-    match to `found`. Identical lines each get their own schedule, in any order.
+    match to `matches`. Identical lines each get their own schedule, in any order.
     """
     by_tag: dict[str, list[ScheduleView]] = {}
     for view in pool:
         for tag in view.tags:
             by_tag.setdefault(tag, []).append(view)
-    for at, tag in enumerate(contents):
-        if at not in found and (same := by_tag.get(tag)):
-            found[at] = same.pop()
+    for index, tag in enumerate(fingerprints):
+        if index not in matches and (same := by_tag.get(tag)):
+            matches[index] = same.pop()
 
 
 def _match_names(
     planned: Sequence[Planned],
-    contents: Sequence[str],
-    found: dict[int, ScheduleView],
+    fingerprints: Sequence[str],
+    matches: dict[int, ScheduleView],
     pool: Sequence[ScheduleView],
 ) -> None:
     by_name = {
         name_part(tag): view
-        for view in _unmatched(found, pool)
+        for view in _unmatched(matches, pool)
         for tag in view.tags
         if tag.startswith(CONTENT)
     }
-    for at, each in enumerate(planned):
-        is_open = each.name and at not in found
-        if is_open and (view := by_name.pop(name_part(contents[at]), None)):
-            found[at] = view
+    for index, entry in enumerate(planned):
+        is_unmatched = entry.name and index not in matches
+        if is_unmatched and (view := by_name.pop(name_part(fingerprints[index]), None)):
+            matches[index] = view
 
 
 def _match_lines(
     planned: Sequence[Planned],
-    found: dict[int, ScheduleView],
+    matches: dict[int, ScheduleView],
     pool: Sequence[ScheduleView],
     key: Key,
     accepts: Callable[[Mapping[str, Any], Mapping[str, Any]], bool] = lambda one, other: True,
     *,
     may_repeat: bool = False,
 ) -> None:
-    """Matches crontab lines with schedules by `key`, and adds the matches to `found`.
+    """Matches crontab lines with schedules by `key`, and adds the matches to `matches`.
 
     A key must belong to exactly one line and one schedule. With `may_repeat`, several lines and
     schedules with the same key are matched in order.
     """
     lines: dict[Any, list[int]] = {}
-    for at, each in enumerate(planned):
-        if at not in found and not each.name:
-            lines.setdefault(key(each.body), []).append(at)
+    for index, entry in enumerate(planned):
+        if index not in matches and not entry.name:
+            lines.setdefault(key(entry.body), []).append(index)
     if not lines:
         return
     views: dict[Any, list[ScheduleView]] = {}
-    for view in _unmatched(found, pool):
+    for view in _unmatched(matches, pool):
         views.setdefault(key(_fields(view)), []).append(view)
-    for value, places in lines.items():
-        same = views.get(value, [])
-        if value is None or not (may_repeat or len(places) == len(same) == 1):
+    for value, indexes in lines.items():
+        candidates = views.get(value, [])
+        if value is None or not (may_repeat or len(indexes) == len(candidates) == 1):
             continue
-        for at, view in zip(places, same, strict=False):
-            if accepts(planned[at].body, _fields(view)):
-                found[at] = view
+        for index, view in zip(indexes, candidates, strict=False):
+            if accepts(planned[index].body, _fields(view)):
+                matches[index] = view
 
 
 def _fields(view: ScheduleView) -> dict[str, Any]:
-    return {name: getattr(view, name) for name in _COMPARED}
+    return {name: getattr(view, name) for name in _COMPARED_FIELDS}
 
 
-_COMPARED = (
+_COMPARED_FIELDS = (
     *("name", "payload", "tags", "schedule", "every_seconds", "timezone", "queue", "requires"),
 )
 
 
-def _line(body: Mapping[str, Any]) -> Any:
+def _line_key(body: Mapping[str, Any]) -> Any:
     """Returns the time and command of a crontab line, without the variables above it."""
-    return (_when(body), _command(body)) if body.get("name") == "command" else None
+    return (_timing_key(body), _command(body)) if body.get("name") == "command" else None
 
 
-def _job(body: Mapping[str, Any]) -> Any:
+def _job_key(body: Mapping[str, Any]) -> Any:
     """Returns the time, payload and workers of a crontab line."""
     if body.get("name") != "command":
         return None
-    return short_hash([_when(body), body.get("payload"), _where(body)])
+    return short_hash([_timing_key(body), body.get("payload"), _routing_hash(body)])
 
 
-def _work(body: Mapping[str, Any]) -> str:
+def _task_hash(body: Mapping[str, Any]) -> str:
     return short_hash([body.get("name"), body.get("payload")])
 
 
-def _about(body: Mapping[str, Any]) -> str | None:
+def _description_tag(body: Mapping[str, Any]) -> str | None:
     return next((tag for tag in body.get("tags") or () if tag.startswith(ABOUT)), None)
 
 
-def _when(body: Mapping[str, Any]) -> tuple[Any, ...]:
+def _timing_key(body: Mapping[str, Any]) -> tuple[Any, ...]:
     return body.get("schedule"), body.get("every_seconds"), body.get("timezone")
 
 
@@ -323,18 +330,22 @@ def _command(body: Mapping[str, Any]) -> str:
     return str(text or "").removeprefix("cd; ")
 
 
-def _new_id(each: Planned, source: str, taken: set[str]) -> str:
+def _new_id(entry: Planned, source: str, used_ids: set[str]) -> str:
     """Returns the entry's name if that is a free id, and otherwise a readable prefix and a hash. A
     name with a dot is not used, because the part before the dot would be read as a tenant."""
-    is_good = "." not in each.name and re.match(SCHEDULE_ID, each.name)
-    if is_good and each.name not in taken:
-        return each.name
-    label = each.name or (_about(each.body) or "").removeprefix(ABOUT) or _program(each.body)
+    is_valid_id = "." not in entry.name and re.match(SCHEDULE_ID, entry.name)
+    if is_valid_id and entry.name not in used_ids:
+        return entry.name
+    label = (
+        entry.name
+        or (_description_tag(entry.body) or "").removeprefix(ABOUT)
+        or _program(entry.body)
+    )
     plain = normalize("NFKD", label).encode("ascii", "ignore").decode().lower()
-    words = re.sub(r"[^a-z0-9]+", "-", plain)[:NAME_CHARACTERS_MAX].strip("-") or "line"
-    for number in range(len(taken) + 1):
-        schedule_id = f"{words}-{short_hash([source, each.name, each.body, number])[:6]}"
-        if schedule_id not in taken:
+    slug = re.sub(r"[^a-z0-9]+", "-", plain)[:NAME_CHARACTERS_MAX].strip("-") or "line"
+    for number in range(len(used_ids) + 1):
+        schedule_id = f"{slug}-{short_hash([source, entry.name, entry.body, number])[:6]}"
+        if schedule_id not in used_ids:
             return schedule_id
     raise AssertionError("internal error: no unused id was found for an imported schedule")
 
@@ -368,8 +379,10 @@ def content(each: Planned) -> str:
     parts. Changes that were made by hand in the meantime, such as a calendar or more retries, are
     kept.
     """
-    assert each.body.keys() <= _KNOWN, each.body.keys() - _KNOWN
-    hashes = "".join(_of_part({n: each.body[n] for n in part if n in each.body}) for part in PARTS)
+    assert each.body.keys() <= _HASHED_FIELDS, each.body.keys() - _HASHED_FIELDS
+    hashes = "".join(
+        _part_hash({n: each.body[n] for n in part if n in each.body}) for part in PARTS
+    )
     return f"{name_tag(each.name)}-{hashes.rstrip('.')}"
 
 
@@ -386,19 +399,19 @@ def changes(before: str, after: str, body: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields that differ between two fingerprints, with their values in `body`, or None
     if they were removed. Without an old fingerprint, only timing, task and payload are updated."""
     old, new = (tag.rpartition("-")[2] for tag in (before, after))
-    found: dict[str, Any] = {}
-    for at, part in enumerate(PARTS if old else PARTS[:3]):
-        here = slice(at * HASH_CHARACTERS, (at + 1) * HASH_CHARACTERS)
-        if (old[here] or ABSENT) != (new[here] or ABSENT):
-            found |= {name: body.get(name) for name in part}
-    return found
+    changed: dict[str, Any] = {}
+    for index, part in enumerate(PARTS if old else PARTS[:3]):
+        hash_slice = slice(index * HASH_CHARACTERS, (index + 1) * HASH_CHARACTERS)
+        if (old[hash_slice] or ABSENT) != (new[hash_slice] or ABSENT):
+            changed |= {name: body.get(name) for name in part}
+    return changed
 
 
 def short_hash(value: Any) -> str:
     return _digest(value, 6).hex()
 
 
-def _of_part(fields: Mapping[str, Any]) -> str:
+def _part_hash(fields: Mapping[str, Any]) -> str:
     return b64encode(_digest(fields, 3), b"_+").decode() if fields else ABSENT
 
 

@@ -84,21 +84,21 @@ class _Reader:
             elif name in _EMPTY:
                 self._stack.append(_EMPTY[name]())
             elif name in _TUPLES:
-                self._stack.append(tuple(self._last(_TUPLES[name])))
+                self._stack.append(tuple(self._pop_last(_TUPLES[name])))
             elif name not in ("PROTO", "FRAME"):
                 getattr(self, f"_{name.lower()}")(argument)
         raise ValueError("the scheduler's pickled data is truncated")
 
-    def _last(self, count: int) -> list[Any]:
-        found = self._stack[-count:]
+    def _pop_last(self, count: int) -> list[Any]:
+        items = self._stack[-count:]
         del self._stack[-count:]
-        return found
+        return items
 
-    def _marked(self) -> list[Any]:
+    def _pop_to_mark(self) -> list[Any]:
         at = max(at for at, each in enumerate(self._stack) if isinstance(each, _Mark))
-        found = self._stack[at + 1 :]
+        items = self._stack[at + 1 :]
         del self._stack[at:]
-        return found
+        return items
 
     def _mark(self, _: Any) -> None:
         self._stack.append(_Mark())
@@ -109,68 +109,68 @@ class _Reader:
     def _memoize(self, _: Any) -> None:
         self._memo[len(self._memo)] = self._stack[-1]
 
-    def _put(self, place: int) -> None:
-        self._memo[place] = self._stack[-1]
+    def _put(self, index: int) -> None:
+        self._memo[index] = self._stack[-1]
 
-    def _get(self, place: int) -> None:
-        self._stack.append(self._memo[place])
+    def _get(self, index: int) -> None:
+        self._stack.append(self._memo[index])
 
     _binput = _long_binput = _put
     _binget = _long_binget = _get
 
     def _tuple(self, _: Any) -> None:
-        self._stack.append(tuple(self._marked()))
+        self._stack.append(tuple(self._pop_to_mark()))
 
     def _list(self, _: Any) -> None:
-        self._stack.append(self._marked())
+        self._stack.append(self._pop_to_mark())
 
     def _frozenset(self, _: Any) -> None:
-        self._stack.append(frozenset(self._marked()))
+        self._stack.append(frozenset(self._pop_to_mark()))
 
     def _dict(self, _: Any) -> None:
-        found = self._marked()
-        self._stack.append(dict(zip(found[::2], found[1::2], strict=True)))
+        items = self._pop_to_mark()
+        self._stack.append(dict(zip(items[::2], items[1::2], strict=True)))
 
     def _append(self, _: Any) -> None:
         value = self._stack.pop()
         self._stack[-1].append(value)
 
     def _appends(self, _: Any) -> None:
-        found = self._marked()
-        self._stack[-1].extend(found)
+        items = self._pop_to_mark()
+        self._stack[-1].extend(items)
 
     def _additems(self, _: Any) -> None:
-        found = self._marked()
-        self._stack[-1].update(found)
+        items = self._pop_to_mark()
+        self._stack[-1].update(items)
 
     def _setitem(self, _: Any) -> None:
-        name, value = self._last(2)
-        self._set([name, value])
+        name, value = self._pop_last(2)
+        self._update_dict([name, value])
 
     def _setitems(self, _: Any) -> None:
-        self._set(self._marked())
+        self._update_dict(self._pop_to_mark())
 
-    def _set(self, found: list[Any]) -> None:
-        into = self._stack[-1]
-        if isinstance(into, dict):  # The items of other mapping classes are ignored.
-            into.update(zip(found[::2], found[1::2], strict=True))
+    def _update_dict(self, items: list[Any]) -> None:
+        target = self._stack[-1]
+        if isinstance(target, dict):  # The items of other mapping classes are ignored.
+            target.update(zip(items[::2], items[1::2], strict=True))
 
     def _global(self, name: str) -> None:
         self._stack.append(GlobalName(name.replace(" ", ".")))
 
     def _stack_global(self, _: Any) -> None:
-        module, name = self._last(2)
+        module, name = self._pop_last(2)
         self._stack.append(GlobalName(f"{module}.{name}"))
 
     def _reduce(self, _: Any) -> None:
-        made = UnbuiltObject(*self._last(2))
-        is_bytes = made.kind == "_codecs.encode"  # Old protocols write bytes in this way.
-        self._stack.append(made.args[0].encode("latin-1") if is_bytes else made)
+        unbuilt = UnbuiltObject(*self._pop_last(2))
+        is_bytes = unbuilt.kind == "_codecs.encode"  # Old protocols write bytes in this way.
+        self._stack.append(unbuilt.args[0].encode("latin-1") if is_bytes else unbuilt)
 
     _newobj = _reduce
 
     def _newobj_ex(self, _: Any) -> None:
-        kind, args, _named = self._last(3)
+        kind, args, _named = self._pop_last(3)
         self._stack.append(UnbuiltObject(kind, args))
 
     def _build(self, _: Any) -> None:

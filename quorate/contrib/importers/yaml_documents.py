@@ -46,22 +46,24 @@ def json_documents(
     text: str, object_hook: Callable[[dict[str, Any]], Any] | None = None
 ) -> list[Document]:
     """Parses one JSON value, or several in a row. Raises ValueError."""
-    breaks = [found.start() for found in re.finditer("\n", text)] if "\n" in text.strip() else []
+    line_breaks = (
+        [found.start() for found in re.finditer("\n", text)] if "\n" in text.strip() else []
+    )
 
     def parse_object(source: tuple[str, int], *arguments: Any) -> tuple[Any, int]:
         value, end = json.decoder.JSONObject(source, *arguments)  # type: ignore[attr-defined]
-        if isinstance(value, dict) and breaks:
+        if isinstance(value, dict) and line_breaks:
             value = _Located(value)
-            value.line = bisect_left(breaks, source[1]) + 1
+            value.line = bisect_left(line_breaks, source[1]) + 1
         return value, end
 
     # Only the scanner that is written in Python reports where an object starts.
     decoder: Any = json.JSONDecoder(object_hook=object_hook)
     decoder.parse_object = parse_object
     decoder.scan_once = json.scanner.py_make_scanner(decoder)  # type: ignore[attr-defined]
-    found, at, start = [], 0, re.compile(r"[^\s,\x1a]")
-    while following := start.search(text, at):
-        value, at = decoder.raw_decode(text, following.start())
+    found, offset, start = [], 0, re.compile(r"[^\s,\x1a]")
+    while next_value := start.search(text, offset):
+        value, offset = decoder.raw_decode(text, next_value.start())
         found.append(Document(line_of(value), value))
     return found
 

@@ -47,7 +47,7 @@ def _parent(traceparent: str) -> Parent:
 class _OpenTelemetry(Watcher):
     def __init__(self, tracer_provider: Any, meter_provider: Any) -> None:
         self._tracer = trace.get_tracer(NAME, __version__, tracer_provider)
-        self._seconds = metrics.get_meter(NAME, __version__, meter_provider).create_histogram(
+        self._duration = metrics.get_meter(NAME, __version__, meter_provider).create_histogram(
             "messaging.process.duration",
             unit="s",
             description="How long attempts of jobs take.",
@@ -64,7 +64,7 @@ class _OpenTelemetry(Watcher):
     @contextmanager
     def submitting(self, requests: Sequence[JobRequest]) -> Iterator[None]:
         names = list(dict.fromkeys(request.name for request in requests))
-        about: dict[str, Any] = {
+        attributes: dict[str, Any] = {
             "messaging.system": NAME,
             "messaging.operation.name": "send",
             "messaging.operation.type": "send",
@@ -72,14 +72,16 @@ class _OpenTelemetry(Watcher):
             "quorate.task": names[0] if len(names) == 1 else names,
         }
         if len(requests) > 1:
-            about["messaging.batch.message_count"] = len(requests)
+            attributes["messaging.batch.message_count"] = len(requests)
         name = f"send {names[0]}" if len(names) == 1 else "send"
-        with self._tracer.start_as_current_span(name, kind=SpanKind.PRODUCER, attributes=about):
+        with self._tracer.start_as_current_span(
+            name, kind=SpanKind.PRODUCER, attributes=attributes
+        ):
             yield
 
     @contextmanager
     def running(self, context: Context, task: Task[Any]) -> Iterator[None]:
-        about = {
+        attributes = {
             "messaging.system": NAME,
             "messaging.operation.name": "process",
             "messaging.operation.type": "process",
@@ -90,13 +92,15 @@ class _OpenTelemetry(Watcher):
         }
         links = []
         if context.origin and context.traceparent != context.origin:  # the cluster sends a trace
-            own = trace.get_current_span(_parent(context.traceparent)).get_span_context()
-            links.append(Link(own))
+            cluster_span_context = trace.get_current_span(
+                _parent(context.traceparent)
+            ).get_span_context()
+            links.append(Link(cluster_span_context))
         with self._tracer.start_as_current_span(
             f"process {context.name}",
             _parent(context.origin or context.traceparent),
             SpanKind.CONSUMER,
-            about,
+            attributes,
             links,
             record_exception=False,
             set_status_on_exception=False,
@@ -107,21 +111,21 @@ class _OpenTelemetry(Watcher):
                 outcome = self.outcome_of(context, error, task)
                 span.set_attribute("quorate.outcome", outcome)
                 if outcome in BAD:
-                    _record(span, error)
+                    _record_exception(span, error)
                 raise
 
     def ended(self, name: str, queue: str, seconds: float, outcome: Outcome) -> None:
-        about = {
+        attributes = {
             "messaging.system": NAME,
             "messaging.operation.name": "process",
             "messaging.destination.name": queue,
             "quorate.task": name,
             "quorate.outcome": outcome,
         }
-        self._seconds.record(seconds, about)
+        self._duration.record(seconds, attributes)
 
 
-def _record(span: Span, error: BaseException) -> None:
+def _record_exception(span: Span, error: BaseException) -> None:
     """Records an exception on the span, with the job's secrets masked."""
     text = mask_secrets(str(error))
     trace_text = mask_secrets("".join(traceback.format_exception(error)))

@@ -23,9 +23,9 @@ LOOPBACK = "127.0.0.1"
 
 def instrument(*, registry: CollectorRegistry = REGISTRY) -> None:
     """Starts recording the attempts of all workers in this process, in `registry`."""
-    if registry not in _made:
-        _made[registry] = _Prometheus(registry)
-    watch(_made[registry])
+    if registry not in _watchers:
+        _watchers[registry] = _Prometheus(registry)
+    watch(_watchers[registry])
 
 
 def serve(address: str, worker: Worker | None = None) -> Any:
@@ -56,20 +56,20 @@ def serve(address: str, worker: Worker | None = None) -> Any:
         registry = CollectorRegistry()
         MultiProcessCollector(registry)  # type: ignore[no-untyped-call]
     if worker is not None:
-        registry.register(_Slots(worker))
+        registry.register(_SlotsCollector(worker))
     return start_http_server(int(port), host.strip("[]") or LOOPBACK, registry)
 
 
 class _Prometheus(Watcher):
     def __init__(self, registry: CollectorRegistry) -> None:
         labels = ("task", "queue")
-        self._ended = Counter(
+        self._attempts = Counter(
             "quorate_worker_attempts",
             "Attempts that have ended at this worker.",
             (*labels, "outcome"),
             registry=registry,
         )
-        self._seconds = Histogram(
+        self._duration = Histogram(
             "quorate_worker_attempt_seconds",
             "How long the attempts at this worker took.",
             labels,
@@ -78,14 +78,14 @@ class _Prometheus(Watcher):
         )
 
     def ended(self, name: str, queue: str, seconds: float, outcome: Outcome) -> None:
-        self._ended.labels(name, queue, outcome).inc()
-        self._seconds.labels(name, queue).observe(seconds)
+        self._attempts.labels(name, queue, outcome).inc()
+        self._duration.labels(name, queue).observe(seconds)
 
 
-_made: dict[CollectorRegistry, _Prometheus] = {}  # a registry takes each metric once
+_watchers: dict[CollectorRegistry, _Prometheus] = {}  # a registry takes each metric once
 
 
-class _Slots:
+class _SlotsCollector:
     """A collector that reads the worker's slots and running jobs at each scrape."""
 
     def __init__(self, worker: Worker) -> None:

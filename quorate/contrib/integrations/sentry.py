@@ -70,8 +70,10 @@ class _Sentry(Watcher):
             yield
             return
         names = ", ".join(dict.fromkeys(request.name for request in requests))
-        about = {"messaging.destination.name": requests[0].queue or "default" if requests else ""}
-        with _span("queue.publish", names[:200], about):
+        attributes = {
+            "messaging.destination.name": requests[0].queue or "default" if requests else ""
+        }
+        with _span("queue.publish", names[:200], attributes):
             yield
 
     @contextmanager
@@ -81,13 +83,13 @@ class _Sentry(Watcher):
             yield
             return
         with _scope(context):
-            about = {
+            attributes = {
                 "messaging.message.id": context.job_id,
                 "messaging.destination.name": context.queue,
                 "messaging.message.retry.count": context.failures,
             }
             header = _header(context)
-            with _span("queue.process", context.name, about, header):
+            with _span("queue.process", context.name, attributes, header):
                 try:
                     yield
                 except BaseException as error:
@@ -133,10 +135,10 @@ def _scope(context: Context) -> Iterator[None]:
             }
         )
         scope.add_event_processor(lambda event, hint: mask_secrets(event))
-        own = sentry_sdk.get_current_scope()
-        own.span = None  # Drop a span inherited from the worker's startup.
-        own.set_transaction_name(context.name, source="task")
-        for each in (scope, own):
+        current_scope = sentry_sdk.get_current_scope()
+        current_scope.span = None  # Drop a span inherited from the worker's startup.
+        current_scope.set_transaction_name(context.name, source="task")
+        for each in (scope, current_scope):
             each.set_new_propagation_context()
             if header := _header(context):
                 each.generate_propagation_context({"sentry-trace": header})
@@ -153,33 +155,33 @@ def _header(context: Context) -> str:
     return f"{trace_id}-{span_id}-{int(flags, 16) & 1}"
 
 
-def _span(operation: str, name: str, about: dict[str, Any], header: str | None = None) -> Any:
+def _span(operation: str, name: str, attributes: dict[str, Any], header: str | None = None) -> Any:
     """Returns a new Sentry span as a context manager. If `header` is given, the span is this
     process's root span in the trace.
     """
-    about = {"messaging.system": "quorate", **about}
+    attributes = {"messaging.system": "quorate", **attributes}
     if RELEASE >= (3,):
-        about |= {"sentry.op": operation, "sentry.origin": ORIGIN}
+        attributes |= {"sentry.op": operation, "sentry.origin": ORIGIN}
         if header is not None:
-            about["sentry.segment.name.source"] = "task"
-            return sentry_sdk.start_span(name=name, attributes=about, parent_span=None)
-        return sentry_sdk.start_span(name=name, attributes=about)
+            attributes["sentry.segment.name.source"] = "task"
+            return sentry_sdk.start_span(name=name, attributes=attributes, parent_span=None)
+        return sentry_sdk.start_span(name=name, attributes=attributes)
     if header is not None:
         headers = {"sentry-trace": header} if header else {}
-        found = sentry_sdk.continue_trace(
+        transaction = sentry_sdk.continue_trace(
             headers, op=operation, name=name, source="task", origin=ORIGIN
         )
-        span = sentry_sdk.start_transaction(found)
+        span = sentry_sdk.start_transaction(transaction)
     else:
         span = sentry_sdk.start_span(op=operation, name=name, origin=ORIGIN)
-    for key, value in about.items():
+    for key, value in attributes.items():
         span.set_data(key, value)
     return span
 
 
 def _capture(context: Context, error: BaseException) -> None:
     if context.stop_reason == "timeout":
-        late = TimeoutError(f"{context.name} ran longer than its timeout")
-        late.__cause__, error = error, late.with_traceback(error.__traceback__)
+        timeout_error = TimeoutError(f"{context.name} ran longer than its timeout")
+        timeout_error.__cause__, error = error, timeout_error.with_traceback(error.__traceback__)
     event, hint = event_from_exception(error, mechanism=MECHANISM)
     sentry_sdk.capture_event(event, hint=hint)

@@ -72,8 +72,8 @@ def operations(document: Mapping[str, Any], *, writes: bool) -> Iterator[Operati
             returns_json = "schema" in responses.get("200", {}).get("content", {}).get(JSON, {})
             creates_or_deletes = method != "get" and ("201" in responses or "204" in responses)
             if returns_json or (creates_or_deletes and name not in NOT_OFFERED):
-                found = _operation(method.upper(), path, spec, schemas)
-                yield found._replace(is_always_callable=returns_json or name in TOOLS)
+                operation = _operation(method.upper(), path, spec, schemas)
+                yield operation._replace(is_always_callable=returns_json or name in TOOLS)
 
 
 def _operation(
@@ -92,9 +92,15 @@ def _operation(
     else:
         summary = f"{spec['summary']}. {' '.join(spec.get('description', '').split())}".strip()
     schema = {"type": "object", "properties": properties, "required": required}
-    places = frozenset(each["name"] for each in parameters if each["in"] == "path")
+    path_parameters = frozenset(each["name"] for each in parameters if each["in"] == "path")
     return Operation(
-        name, method, path, summary, places, body is not None, _with_definitions(schema, schemas)
+        name,
+        method,
+        path,
+        summary,
+        path_parameters,
+        body is not None,
+        _with_definitions(schema, schemas),
     )
 
 
@@ -108,10 +114,10 @@ def _simplified(
 
     def described(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
         text = tool.arguments.get(name) or ARGUMENTS.get(name) or schema.get("description")
-        kept = {key: value for key, value in schema.items() if key != "pattern"}
-        return {**kept, "description": text} if text else kept
+        without_pattern = {key: value for key, value in schema.items() if key != "pattern"}
+        return {**without_pattern, "description": text} if text else without_pattern
 
-    found = {
+    arguments = {
         name: described(name, schema)
         for name, schema in properties.items()
         if name not in ("body", "consistency")
@@ -119,25 +125,25 @@ def _simplified(
     if tool.body:
         request = schemas[properties["body"]["$ref"].removeprefix(COMPONENTS)]
         fields = request["properties"]  # A node of another release may lack some fields.
-        found["body"] = {
+        arguments["body"] = {
             "type": "object",
             "description": "The request.",
             "properties": {n: described(n, fields[n]) for n in tool.body.split() if n in fields},
             "required": request.get("required", []),
         }
-    return found
+    return arguments
 
 
 def _with_definitions(schema: dict[str, Any], schemas: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the schema with every definition that it refers to."""
-    found: dict[str, Any] = {}
-    left = [schema]
-    while left:
-        for name in _references(left.pop()):
-            if name not in found:
-                found[name] = _moved(schemas[name])
-                left.append(schemas[name])
-    return {**_moved(schema), "$defs": found} if found else schema
+    definitions: dict[str, Any] = {}
+    pending = [schema]
+    while pending:
+        for name in _references(pending.pop()):
+            if name not in definitions:
+                definitions[name] = _rewrite_references(schemas[name])
+                pending.append(schemas[name])
+    return {**_rewrite_references(schema), "$defs": definitions} if definitions else schema
 
 
 def _references(schema: Any) -> Iterator[str]:
@@ -150,11 +156,11 @@ def _references(schema: Any) -> Iterator[str]:
             yield from _references(value)
 
 
-def _moved(schema: Any) -> Any:
+def _rewrite_references(schema: Any) -> Any:
     if isinstance(schema, dict):
-        return {name: _moved(value) for name, value in schema.items()}
+        return {name: _rewrite_references(value) for name, value in schema.items()}
     if isinstance(schema, list):
-        return [_moved(value) for value in schema]
+        return [_rewrite_references(value) for value in schema]
     return re.sub(f"^{COMPONENTS}", DEFINITIONS, schema) if isinstance(schema, str) else schema
 
 
@@ -167,10 +173,12 @@ async def serve(client: Client, *, writes: bool, lists_all: bool = False) -> Non
 
     from ... import __version__
 
-    answer = await client.transport.request("GET", "/openapi.json")
-    known = {each.name: each for each in operations(msgspec.json.decode(answer.body), writes=True)}
-    names = [name for name in TOOLS if name in known]
-    names += [name for name in known if lists_all and name not in TOOLS]
+    response = await client.transport.request("GET", "/openapi.json")
+    operations_by_name = {
+        each.name: each for each in operations(msgspec.json.decode(response.body), writes=True)
+    }
+    names = [name for name in TOOLS if name in operations_by_name]
+    names += [name for name in operations_by_name if lists_all and name not in TOOLS]
     tools = [
         types.Tool(
             name=each.name,
@@ -178,7 +186,7 @@ async def serve(client: Client, *, writes: bool, lists_all: bool = False) -> Non
             input_schema=each.schema,
             annotations=types.ToolAnnotations(read_only_hint=each.method == "GET"),
         )
-        for each in map(known.__getitem__, names)
+        for each in map(operations_by_name.__getitem__, names)
         if writes or each.method == "GET"
     ]
 
@@ -186,7 +194,7 @@ async def serve(client: Client, *, writes: bool, lists_all: bool = False) -> Non
         return types.ListToolsResult(tools=tools)
 
     async def call_tool(context: Any, request: types.CallToolRequestParams) -> types.CallToolResult:
-        operation = known.get(request.name)
+        operation = operations_by_name.get(request.name)
         if flags := _missing_flags(operation, writes=writes, lists_all=lists_all):
             text, is_error = f"{request.name} needs `quorate mcp {flags}`. Nothing was done.", True
         else:
@@ -198,8 +206,8 @@ async def serve(client: Client, *, writes: bool, lists_all: bool = False) -> Non
         "quorate", version=__version__, instructions=INSTRUCTIONS,
         on_list_tools=list_tools, on_call_tool=call_tool,
     )  # fmt: skip
-    async with stdio_server() as (reads, sends):
-        await server.run(reads, sends, server.create_initialization_options())
+    async with stdio_server() as (read_stream, write_stream):
+        await server.run(read_stream, write_stream, server.create_initialization_options())
 
 
 def _missing_flags(operation: Operation | None, *, writes: bool, lists_all: bool) -> str:
@@ -222,7 +230,7 @@ async def call(
         return "There is no such tool. List the tools to see their names.", True
     # Assistants often send null for an argument that they do not use.
     arguments = {name: value for name, value in arguments.items() if value is not None}
-    if problem := _invalid(operation, arguments):
+    if problem := _argument_error(operation, arguments):
         return problem, True
     path = operation.path
     for name in operation.places:
@@ -232,10 +240,10 @@ async def call(
     }
     try:
         body = encode_payload(arguments.get("body", {})) if operation.body else None
-        answer = await client.transport.request(operation.method, path, body, params=query)
+        response = await client.transport.request(operation.method, path, body, params=query)
     except QuorateError as error:
         return str(error), True
-    text = answer.body.decode()
+    text = response.body.decode()
     if len(text) > ANSWER_CHARACTERS_MAX:
         return (
             f"{text[:ANSWER_CHARACTERS_MAX]}\n... The response has {len(text)} characters and was "
@@ -244,7 +252,7 @@ async def call(
     return text or "done", False
 
 
-def _invalid(operation: Operation, arguments: Mapping[str, Any]) -> str:
+def _argument_error(operation: Operation, arguments: Mapping[str, Any]) -> str:
     """Returns why these arguments cannot be sent, or an empty string. An argument that the cluster
     would ignore is an error: a filter with a wrong name would silently match everything."""
     for name in sorted(operation.places):
@@ -252,13 +260,13 @@ def _invalid(operation: Operation, arguments: Mapping[str, Any]) -> str:
             return f"{name} is missing. {operation.name} requires it."
         if arguments[name] in ("", ".", "..") or isinstance(arguments[name], dict | list):
             return f"{name} must be one id or name, not {arguments[name]!r}."
-    known = [*operation.schema["properties"]]
-    accepted = {*known, "consistency", *(["body"] if operation.body else [])}
+    argument_names = [*operation.schema["properties"]]
+    accepted = {*argument_names, "consistency", *(["body"] if operation.body else [])}
     if unknown := sorted(arguments.keys() - accepted):
-        hint = " Fields of the request go inside `body`." if "body" in known else ""
+        hint = " Fields of the request go inside `body`." if "body" in argument_names else ""
         return (
             f"{operation.name} has no argument {', '.join(unknown)}. "
-            f"Its arguments are: {', '.join(known) or 'none'}.{hint}"
+            f"Its arguments are: {', '.join(argument_names) or 'none'}.{hint}"
         )
     for name, value in arguments.items():
         items = value if isinstance(value, list) else [value]

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from .submit_to_outbox import submit, submit_sync
     from .table import OutboxMissing, table_sql
 
-_HOME = {
+_MODULE_BY_NAME = {
     "Relay": "relay",
     "submit": "submit_to_outbox",
     "submit_sync": "submit_to_outbox",
@@ -30,9 +30,9 @@ _HOME = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOME:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module 'quorate.outbox' has no attribute {name!r}")
-    value = getattr(importlib.import_module(f".{_HOME[name]}", __name__), name)
+    value = getattr(importlib.import_module(f".{_MODULE_BY_NAME[name]}", __name__), name)
     globals()[name] = value
     return value
 

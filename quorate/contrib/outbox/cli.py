@@ -20,19 +20,23 @@ COLUMNS = ("id", "name", "queue", "status", "age_seconds", "error")
 
 def add(group: argparse.ArgumentParser) -> None:
     """Adds the subcommands to the parser."""
-    verbs = Subcommands(group)
-    create = verbs.add("create", run_create, "create the outbox table in a database", ["--json"])
-    sql = verbs.add("sql", run_sql, "print the SQL that creates the table, for a migration", [])
+    subcommands = Subcommands(group)
+    create = subcommands.add(
+        "create", run_create, "create the outbox table in a database", ["--json"]
+    )
+    sql = subcommands.add(
+        "sql", run_sql, "print the SQL that creates the table, for a migration", []
+    )
     sql.add_argument(
         "dialect",
         choices=("postgresql", "mysql", "sqlite"),
         help="the database's SQL dialect; use mysql for MariaDB",
     )
-    relay = verbs.add(
+    relay = subcommands.add(
         "relay", run_relay, "run a relay, which submits committed jobs to the cluster",
         ["--nodes", "--key-file"],
     )  # fmt: skip
-    listing = verbs.add(
+    listing = subcommands.add(
         "list", run_list, "list refused jobs with their reasons, then waiting jobs",
         ["--json"],
     )  # fmt: skip
@@ -44,7 +48,7 @@ def add(group: argparse.ArgumentParser) -> None:
         default=100,
         help="the maximum number of outbox jobs to list (default: 100)",
     )
-    retry = verbs.add("retry", run_retry, "retry jobs that the cluster refused", ["--json"])
+    retry = subcommands.add("retry", run_retry, "retry jobs that the cluster refused", ["--json"])
     for parser in (create, relay, listing, retry):
         parser.add_argument(
             "database",
@@ -121,27 +125,31 @@ def run_relay(args: argparse.Namespace) -> None:
             relay = Relay(address, nodes=getattr(args, "nodes", None))
         except ValueError as error:
             raise UsageError(str(error)) from None
-        undo = on_stop_signal(relay.stop, relay.stop)
+        remove_handlers = on_stop_signal(relay.stop, relay.stop)
         try:
             await relay.run()
         finally:
-            undo()
+            remove_handlers()
 
     asyncio.run(main())
 
 
 def run_list(args: argparse.Namespace) -> None:
     """Runs `quorate outbox list`."""
-    found: list[dict[str, Any]] = []
+    rows: list[dict[str, Any]] = []
     with closing(_claims(args)) as claims:
         for row_id, job, age_seconds, status, error in claims.listing(args.limit):
             fields = _fields_of(job)
             queue = fields.get("queue", "default")
-            shown = {"id": row_id, "name": fields.get("name"), "queue": queue}
-            more = {"status": status, "age_seconds": round(float(age_seconds), 1), "error": error}
-            found.append({**shown, **more, "job": fields or job})
-        count, oldest_seconds = claims.backlog() if len(found) == args.limit else ("", 0.0)
-    print_rows(args, found, COLUMNS)
+            job_columns = {"id": row_id, "name": fields.get("name"), "queue": queue}
+            status_columns = {
+                "status": status,
+                "age_seconds": round(float(age_seconds), 1),
+                "error": error,
+            }
+            rows.append({**job_columns, **status_columns, "job": fields or job})
+        count, oldest_seconds = claims.backlog() if len(rows) == args.limit else ("", 0.0)
+    print_rows(args, rows, COLUMNS)
     if count:
         complain(
             f"the list was cut at --limit; {count} jobs wait, the oldest for {oldest_seconds:.0f} s"

@@ -43,12 +43,12 @@ def database_at(address: str, *, creates: bool = False, read_seconds: int = 0) -
     """Returns the database for a URL or a Django alias. With `creates`, a missing SQLite file is
     created. `read_seconds` replaces the relay's short read timeout for a MySQL URL. Raises
     ValueError for an invalid address, and QuorateError if no driver is installed."""
-    scheme, mark, rest = address.partition("://")
-    if not mark and extend.is_django_in_use():
+    scheme, separator, rest = address.partition("://")
+    if not separator and extend.is_django_in_use():
         found: Database = import_module("quorate.contrib.django.backend").database_of(address)
         return found
     dialect = KINDS.get(scheme.partition("+")[0])  # SQLAlchemy appends +driver.
-    if not mark or dialect is None:
+    if not separator or dialect is None:
         raise ValueError(f"{mask_urls(address)!r} is not a database address: write {EXAMPLES}")
     if dialect is SQLITE:
         return _sqlite(address, creates)
@@ -62,13 +62,13 @@ def _sqlite(address: str, creates: bool) -> Database:
     path = unquote(address.partition("://")[2].partition("?")[0])
     if not path.startswith("/") or path in ("/", "/:memory:"):
         raise ValueError(f"{address!r} names no file: write sqlite:///shop.db")
-    place = f"file:{quote(path[1:])}?mode={'rwc' if creates else 'rw'}"
+    uri = f"file:{quote(path[1:])}?mode={'rwc' if creates else 'rw'}"
 
     def connect() -> Any:
         import sqlite3
 
         try:
-            return of_sqlite(sqlite3.connect(place, uri=True))
+            return of_sqlite(sqlite3.connect(uri, uri=True))
         except sqlite3.OperationalError as error:
             raise QuorateError(
                 f"the SQLite database {path[1:]} cannot be opened: {error}"
@@ -213,7 +213,7 @@ MYSQL_TEXTS = (
 STRICTNESS = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 
 
-def _plain(name: str) -> str:
+def _normalize(name: str) -> str:
     return name.lower().replace("-", "").replace("_", "")
 
 
@@ -221,30 +221,30 @@ def postgresql_url(rest: str) -> str:
     """Returns a URL for libpq. `rest` is the address after `://`."""
     # libpq allows a question mark in the password.
     user_end = rest.partition("/")[0].find("@") + 1
-    place, _, query = rest[user_end:].partition("?")
-    given: dict[str, str] = {}
+    host_and_path, _, query = rest[user_end:].partition("?")
+    explicit: dict[str, str] = {}
     implied = {"connect_timeout": str(CONNECT_SECONDS)}
     schema = "public"
     for part in filter(None, query.split("&")):
         name, _, value = part.partition("=")
-        plain, lower = _plain(name), value.lower()
-        if plain == "ssl":
+        normalized, lower = _normalize(name), value.lower()
+        if normalized == "ssl":
             mode = "require" if lower in TRUE else "disable" if lower in FALSE else lower
             implied["sslmode"] = mode
-        elif plain == "sslmode":
-            given["sslmode"] = "require" if lower == "no-verify" else lower
-        elif plain == "timeout":
+        elif normalized == "sslmode":
+            explicit["sslmode"] = "require" if lower == "no-verify" else lower
+        elif normalized == "timeout":
             implied["connect_timeout"] = value
-        elif plain in ("schema", "currentschema"):
+        elif normalized in ("schema", "currentschema"):
             schema = value
-        elif plain == "applicationname":
-            given["application_name"] = value
-        elif plain not in OF_OTHER_LIBRARIES:
-            given[name] = value
+        elif normalized == "applicationname":
+            explicit["application_name"] = value
+        elif normalized not in OF_OTHER_LIBRARIES:
+            explicit[name] = value
     if schema != "public":
-        given["options"] = given.get("options", "") + quote(" -csearch_path=") + schema
-    query = "&".join(f"{name}={value}" for name, value in {**implied, **given}.items())
-    return f"postgresql://{rest[:user_end]}{place}?{query}"
+        explicit["options"] = explicit.get("options", "") + quote(" -csearch_path=") + schema
+    query = "&".join(f"{name}={value}" for name, value in {**implied, **explicit}.items())
+    return f"postgresql://{rest[:user_end]}{host_and_path}?{query}"
 
 
 def mysql_options(rest: str, driver: str) -> tuple[dict[str, Any], bool]:
@@ -259,31 +259,33 @@ def mysql_options(rest: str, driver: str) -> tuple[dict[str, Any], bool]:
         "database": unquote(parts.path.lstrip("/")),
         "charset": "utf8mb4",
     }
-    known = {_plain(name): name for name in (*MYSQL_NUMBERS, *MYSQL_SWITCHES, *MYSQL_TEXTS)}
-    known["socket"] = "unix_socket"
+    option_names = {
+        _normalize(name): name for name in (*MYSQL_NUMBERS, *MYSQL_SWITCHES, *MYSQL_TEXTS)
+    }
+    option_names["socket"] = "unix_socket"
     modes: list[str] = []
     files: dict[str, str] = {}
     for name, value in parse_qsl(parts.query):
-        plain = _plain(name)
-        if plain in MYSQL_FILES:
-            files[MYSQL_FILES[plain]] = value
-        elif plain in MYSQL_MODE_NAMES:
+        normalized = _normalize(name)
+        if normalized in MYSQL_FILES:
+            files[MYSQL_FILES[normalized]] = value
+        elif normalized in MYSQL_MODE_NAMES:
             modes.append(_mysql_mode(name, value))
-        elif plain in ("sslverifyidentity", "sslcheckhostname"):
-            modes += ["VERIFY_IDENTITY"] if _switch(name, value) else []
-        elif plain in ("sslverifycert", "verifyservercertificate"):
-            modes += ["VERIFY_CA"] if _switch(name, value) else []
-        elif plain == "ssldisabled":
-            modes += ["DISABLED"] if _switch(name, value) else []
-        elif known.get(plain) in MYSQL_NUMBERS:
+        elif normalized in ("sslverifyidentity", "sslcheckhostname"):
+            modes += ["VERIFY_IDENTITY"] if _parse_bool(name, value) else []
+        elif normalized in ("sslverifycert", "verifyservercertificate"):
+            modes += ["VERIFY_CA"] if _parse_bool(name, value) else []
+        elif normalized == "ssldisabled":
+            modes += ["DISABLED"] if _parse_bool(name, value) else []
+        elif option_names.get(normalized) in MYSQL_NUMBERS:
             if not value.isdecimal():
                 raise ValueError(f"the parameter {name} in the MySQL address takes a whole number")
-            options[known[plain]] = int(value)
-        elif known.get(plain) in MYSQL_SWITCHES:
-            options[known[plain]] = _switch(name, value)
-        elif plain in known:
-            options[known[plain]] = value
-        elif plain not in OF_OTHER_LIBRARIES:
+            options[option_names[normalized]] = int(value)
+        elif option_names.get(normalized) in MYSQL_SWITCHES:
+            options[option_names[normalized]] = _parse_bool(name, value)
+        elif normalized in option_names:
+            options[option_names[normalized]] = value
+        elif normalized not in OF_OTHER_LIBRARIES:
             raise ValueError(
                 f"MySQL drivers do not know the address parameter {name!r}: correct or remove it"
             )
@@ -292,7 +294,7 @@ def mysql_options(rest: str, driver: str) -> tuple[dict[str, Any], bool]:
     return options, mode not in ("DISABLED", "PREFERRED")
 
 
-def _switch(name: str, value: str) -> bool:
+def _parse_bool(name: str, value: str) -> bool:
     if value.lower() not in (*TRUE, *FALSE):
         raise ValueError(f"the parameter {name} in the MySQL address takes true or false")
     return value.lower() in TRUE
@@ -305,13 +307,13 @@ def _mysql_mode(name: str, value: str) -> str:
         except ValueError:
             verifies = True
         return "VERIFY_IDENTITY" if verifies else "REQUIRED"
-    if _plain(name) == "tls" and value.lower() in TRUE:  # Go's driver verifies with tls=true
+    if _normalize(name) == "tls" and value.lower() in TRUE:  # Go's driver verifies with tls=true
         return "VERIFY_IDENTITY"
-    if _plain(value) not in MYSQL_MODES:
+    if _normalize(value) not in MYSQL_MODES:
         raise ValueError(
             f"the parameter {name} in the MySQL address takes one of {', '.join(STRICTNESS)}"
         )
-    return MYSQL_MODES[_plain(value)]
+    return MYSQL_MODES[_normalize(value)]
 
 
 def _mysql_tls(mode: str, files: dict[str, str], driver: str) -> dict[str, Any]:
@@ -328,9 +330,9 @@ def _mysql_tls(mode: str, files: dict[str, str], driver: str) -> dict[str, Any]:
         if "cipher" in files:
             context.set_ciphers(files["cipher"])
     except OSError as error:
-        named = ", ".join(value for name, value in files.items() if name != "password")
+        paths = ", ".join(value for name, value in files.items() if name != "password")
         raise ValueError(
-            f"cannot use the TLS files that the MySQL address names ({named}): {error}"
+            f"cannot use the TLS files that the MySQL address names ({paths}): {error}"
         ) from None
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # MySQL's own certificates do not pass it
     context.check_hostname = mode == "VERIFY_IDENTITY"

@@ -53,14 +53,14 @@ def executor_of(given: Any) -> Any:
 def _declared_bind(binds: dict[Any, Any]) -> Any:
     """Returns the bind of the outbox table, or else the single bind of the models in its
     metadata."""
-    found = set()
+    candidates = set()
     for key, bind in binds.items():
         if isinstance(key, sqlalchemy.Table) and key.name == TABLE:
             return bind
         metadata = getattr(getattr(key, "local_table", key), "metadata", None)
         if TABLE in getattr(metadata, "tables", ()):
-            found.add(bind)
-    return found.pop() if len(found) == 1 else None
+            candidates.add(bind)
+    return candidates.pop() if len(candidates) == 1 else None
 
 
 def _routed_bind(session: Session) -> Any:
@@ -96,7 +96,7 @@ def _models_by_bind(session: Session, tables: list[sqlalchemy.Table]) -> dict[An
     mappers: list[Mapper[Any]] = [
         mapper for registry in mapperlib._all_registries() for mapper in registry.mappers
     ]
-    found = {}
+    models = {}
     for mapper in mappers:
         table = mapper.local_table
         if isinstance(table, sqlalchemy.Table) and table.metadata in metadata:
@@ -104,8 +104,8 @@ def _models_by_bind(session: Session, tables: list[sqlalchemy.Table]) -> dict[An
             with suppress(UnboundExecutionError, LookupError):
                 bind = session.get_bind(mapper=mapper, clause=sqlalchemy.insert(table))
                 if bind is not None:
-                    found[bind] = mapper.class_.__name__
-    return found
+                    models[bind] = mapper.class_.__name__
+    return models
 
 
 def _only_bind(session: Session, binds: dict[Any, Any]) -> Any:

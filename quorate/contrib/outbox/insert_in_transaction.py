@@ -50,7 +50,7 @@ TAKES = (
 def write_sync(connection: Any, jobs: Sequence[bytes]) -> None:
     """Inserts jobs through a blocking connection. Raises TypeError for any other object, and lets
     driver errors pass through."""
-    connection, driver = _known(connection)
+    connection, driver = _resolve_connection(connection)
     if _is_async(connection, driver):
         raise TypeError(
             f"the outbox connection of {driver} is async, so submit_sync cannot use it: write "
@@ -64,7 +64,7 @@ def write_sync(connection: Any, jobs: Sequence[bytes]) -> None:
 
 async def write(connection: Any, jobs: Sequence[bytes]) -> None:
     """Inserts jobs through an async or a blocking connection."""
-    connection, driver = _known(connection)
+    connection, driver = _resolve_connection(connection)
     if not _is_async(connection, driver):
         write_sync(connection, jobs)
         return
@@ -99,7 +99,7 @@ def _warn_once(driver: str) -> None:
     )
 
 
-def _known(connection: Any) -> tuple[Any, str]:
+def _resolve_connection(connection: Any) -> tuple[Any, str]:
     """Returns the connection, with a Django alias resolved, and the package name of its driver."""
     if isinstance(connection, str):
         if "://" in connection or find_spec("django") is None:
@@ -107,8 +107,8 @@ def _known(connection: Any) -> tuple[Any, str]:
         return import_module("django.db").connections[connection], "django"
     packages = [each.__module__.partition(".")[0] for each in type(connection).__mro__]
     driver = next((each for each in packages if each in DRIVERS), "")
-    is_open = any(hasattr(connection, name) for name in ("cursor", "execute"))
-    if not driver or not is_open or hasattr(connection, "fetchone"):
+    can_execute = any(hasattr(connection, name) for name in ("cursor", "execute"))
+    if not driver or not can_execute or hasattr(connection, "fetchone"):
         raise TypeError(f"outbox takes {TAKES}, not {connection!r:.100}")
     return connection, driver
 
@@ -120,19 +120,19 @@ def _is_async(connection: Any, driver: str) -> bool:
 
 
 def _statements(driver: str, jobs: Sequence[bytes]) -> Iterator[tuple[str, Parameters]]:
-    mark = DRIVERS[driver]
+    placeholder = DRIVERS[driver]
     for start in range(0, len(jobs), ROWS_AT_ONCE):
         values: Parameters = []
         rows = []
         for job in jobs[start : start + ROWS_AT_ONCE]:
             text = as_ascii(job)
-            at = len(values)
+            offset = len(values)
             values += (text, len(text))
-            marks = (mark, mark)
-            if mark in ("$", ":"):  # numbered from 1, or named
-                prefix = mark if mark == "$" else ":v"
-                marks = (f"{prefix}{at + 1}", f"{prefix}{at + 2}")
-            rows.append(f"({marks[0]}, {marks[1]})")
+            placeholders = (placeholder, placeholder)
+            if placeholder in ("$", ":"):  # numbered from 1, or named
+                prefix = placeholder if placeholder == "$" else ":v"
+                placeholders = (f"{prefix}{offset + 1}", f"{prefix}{offset + 2}")
+            rows.append(f"({placeholders[0]}, {placeholders[1]})")
         yield f"INSERT INTO {TABLE} (job, size) VALUES {', '.join(rows)}", values
 
 
@@ -147,16 +147,16 @@ def as_written(job: str) -> str:
     return _ESCAPE.sub(_unescaped, job) if "\\u" in job else job
 
 
-def _unescaped(found: re.Match[str]) -> str:
-    high, low, single = found.groups()
+def _unescaped(match: re.Match[str]) -> str:
+    high, low, single = match.groups()
     if high:
         return chr(0x10000 + ((int(high, 16) & 0x3FF) << 10 | int(low, 16) & 0x3FF))
     code = int(single, 16) if single else 0
-    return found[0] if code < 0x80 or 0xD800 <= code < 0xE000 else chr(code)
+    return match[0] if code < 0x80 or 0xD800 <= code < 0xE000 else chr(code)
 
 
-def _escaped(found: re.Match[str]) -> str:
-    code = ord(found[0])
+def _escaped(match: re.Match[str]) -> str:
+    code = ord(match[0])
     if code < 0x10000:
         return f"\\u{code:04x}"
     code -= 0x10000
@@ -167,7 +167,7 @@ def _execute(connection: Any, driver: str, statement: str, values: Parameters) -
     if driver == "sqlalchemy":
         from .find_sqlalchemy_bind import executor_of
 
-        executor_of(connection).execute(*_named(statement, values))
+        executor_of(connection).execute(*_sqlalchemy_arguments(statement, values))
         return
     cursor = connection.cursor()
     try:
@@ -190,11 +190,11 @@ async def _execute_async(connection: Any, driver: str, statement: str, values: P
         await connection.execute(statement, values)
 
 
-def _named(statement: str, values: Parameters) -> tuple[Any, dict[str, Any]]:
+def _sqlalchemy_arguments(statement: str, values: Parameters) -> tuple[Any, dict[str, Any]]:
     from sqlalchemy import text
 
     make: Callable[[str], Any] = text
-    return make(statement), {f"v{at}": value for at, value in enumerate(values, 1)}
+    return make(statement), {f"v{index}": value for index, value in enumerate(values, 1)}
 
 
 @contextmanager

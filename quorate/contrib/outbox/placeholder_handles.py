@@ -41,7 +41,7 @@ class Written(Handle[R]):
     )
 
 
-class _Nothing:
+class _NoLoopThread:
     """A stand-in for the event loop thread of a `SyncHandle`, which is never needed here."""
 
     def run(self, work: Any) -> NoReturn:
@@ -57,4 +57,4 @@ def written(name: str) -> Written[Any]:
 
 def written_sync(name: str) -> SyncHandle[Any]:
     """Returns the blocking handle for a job of this task that was written to the outbox."""
-    return SyncHandle(written(name), cast(LoopThread, _Nothing()))
+    return SyncHandle(written(name), cast(LoopThread, _NoLoopThread()))

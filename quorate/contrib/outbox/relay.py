@@ -77,13 +77,17 @@ class Relay:
         self.rows_max = self._database.dialect.rows_max
         self._app, self._nodes, self._key = app, nodes, key
         self._is_stopped, self._is_woken = asyncio.Event(), asyncio.Event()
-        self._limit: asyncio.Timeout | None = None
+        self._stop_timeout: asyncio.Timeout | None = None
         self._task: asyncio.Task[None] | None = None
         self._thread: LoopThread | None = None
-        self._name, self._count = uuid4().hex, 0
-        self._logged_at = self._check_at = 0.0
-        self._unsettled = ""  # a batch that this relay may have claimed, and has no outcome for
-        self._full: dict[str, str] = {}  # the queues that were reported as waiting, by their lanes
+        self._name, self._batch_number = uuid4().hex, 0
+        self._backlog_logged_at = self._takeover_check_at = 0.0
+        self._in_flight_batch = (
+            ""  # a batch that this relay may have claimed, and has no outcome for
+        )
+        self._full_queues: dict[
+            str, str
+        ] = {}  # the queues that were reported as waiting, by their lanes
 
     def __repr__(self) -> str:
         return f"<Relay of {self._database.shown}>"
@@ -101,12 +105,12 @@ class Relay:
         relay_wakeup.listen(self, partial(loop.call_soon_threadsafe, self._is_woken.set))
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(None) as self._limit:
+                async with asyncio.timeout(None) as self._stop_timeout:
                     if self._is_stopped.is_set():
                         return
-                    await self._serve(client, partial(_in, threads))
+                    await self._serve(client, partial(_run_in_pool, threads))
         finally:
-            self._limit = None
+            self._stop_timeout = None
             relay_wakeup.leave(self)
             closed = threads.run(self._close)
             threads.close()
@@ -120,9 +124,9 @@ class Relay:
         If the relay was stopped before it recorded a batch's outcome, that batch is released first,
         because later jobs may be waiting for it.
         """
-        if self._unsettled and self._is_stopped.is_set():
+        if self._in_flight_batch and self._is_stopped.is_set():
             with suppress(Exception):  # then the claim expires by itself
-                self._claims.abandon(self._unsettled)
+                self._claims.abandon(self._in_flight_batch)
         self._claims.close()
 
     def stop(self) -> None:
@@ -130,19 +134,19 @@ class Relay:
         in which case another relay takes that batch over. After `start`, this call blocks until
         then."""
         if self._thread is None:
-            self._end()
+            self._request_stop()
             return
         atexit.unregister(self.stop)
         if self._thread.is_alive:  # a forked child has no such thread
             self._thread.run(self.__aexit__())
             self._thread.stop()
 
-    def _end(self) -> None:
+    def _request_stop(self) -> None:
         if not self._is_stopped.is_set():
             self._is_stopped.set()
             self._is_woken.set()
-            if self._limit is not None:
-                self._limit.reschedule(asyncio.get_running_loop().time() + LAST_SECONDS)
+            if self._stop_timeout is not None:
+                self._stop_timeout.reschedule(asyncio.get_running_loop().time() + LAST_SECONDS)
 
     async def __aenter__(self) -> Self:
         self._task = asyncio.get_running_loop().create_task(self.run())
@@ -150,7 +154,7 @@ class Relay:
 
     async def __aexit__(self, *reason: object) -> None:
         assert self._task is not None
-        self._end()
+        self._request_stop()
         await self._task
 
     def start(self) -> Self:
@@ -168,78 +172,80 @@ class Relay:
     def __exit__(self, *reason: object) -> None:
         self.stop()
 
-    async def _serve(self, client: Client, call: Callable[..., Any]) -> None:
+    async def _serve(self, client: Client, in_thread: Callable[..., Any]) -> None:
         loop = asyncio.get_running_loop()
         outcome: Outcome | None = None
         rows_max, outage_log = 1, OutageLog(self)  # One row, until batches are known to be atomic.
-        busy_at = loop.time()
+        last_busy_at = loop.time()
         while not self._is_stopped.is_set() or outcome is not None:
             claim: Claim | None = None
-            is_late = loop.time() >= self._check_at or bool(self._unsettled)
+            is_takeover_due = loop.time() >= self._takeover_check_at or bool(self._in_flight_batch)
             try:
-                if outcome is not None and (is_late or self._is_stopped.is_set()):
-                    await call(self._claims.record_outcome, outcome)
+                if outcome is not None and (is_takeover_due or self._is_stopped.is_set()):
+                    await in_thread(self._claims.record_outcome, outcome)
                     outcome = None
                     continue
-                if is_late:
-                    claim = await self._take_over(call)
+                if is_takeover_due:
+                    claim = await self._take_over(in_thread)
                 if claim is None:
-                    self._count += 1
-                    self._unsettled = f"{self._name}.{self._count}"
-                    claim = await call(self._claims.turn, outcome, self._unsettled, rows_max)
+                    self._batch_number += 1
+                    self._in_flight_batch = f"{self._name}.{self._batch_number}"
+                    claim = await in_thread(
+                        self._claims.turn, outcome, self._in_flight_batch, rows_max
+                    )
                     outcome = None
-                self._unsettled = "" if claim is None else claim.batch
+                self._in_flight_batch = "" if claim is None else claim.batch
                 outage_log.record_recovery()
             except Exception as error:  # whatever a driver raises
                 if self._is_stopped.is_set():
                     return
                 # A claim may have been committed without our knowing. Use a new name, so that the
                 # relay that takes it over does not find a later batch of ours in the cluster.
-                self._name, self._count = uuid4().hex, 0
+                self._name, self._batch_number = uuid4().hex, 0
                 if isinstance(error, Locked):
                     # The lock may never be released. The batch is taken over when it is.
-                    outcome, self._unsettled = None, ""
-                await self._pause(outage_log.record_error("the database", error))
+                    outcome, self._in_flight_batch = None, ""
+                await self._back_off(outage_log.record_error("the database", error))
                 continue
             if claim is None:
                 self._log_drained()
-                if self._claims.has_moved or await self._rest(
-                    (loop.time() - busy_at) * QUIET_SHARE
+                if self._claims.has_moved or await self._wait_for_poll(
+                    (loop.time() - last_busy_at) * QUIET_SHARE
                 ):
-                    busy_at = loop.time()
+                    last_busy_at = loop.time()
                 continue
-            outcome = await self._hand_over(client, claim, outage_log)
-            self._unsettled = ""
+            outcome = await self._submit_batch(client, claim, outage_log)
+            self._in_flight_batch = ""
             if outcome.needs_smaller_batch:
                 rows_max = len(claim.rows) // 2
             # If a batch is not atomic and its response is lost, its accepted part is unknown.
             else:
                 rows_max = min(rows_max * 2, self.rows_max) if outcome.is_atomic else 1
-            busy_at = loop.time()
+            last_busy_at = loop.time()
 
-    async def _take_over(self, call: Callable[..., Any]) -> Claim | None:
+    async def _take_over(self, in_thread: Callable[..., Any]) -> Claim | None:
         """Claims and returns an abandoned batch, or returns None. After an error, the batch may be
         one that this relay itself had claimed.
         """
-        if self._unsettled:
-            await call(self._claims.abandon, self._unsettled)
-            self._unsettled = ""
+        if self._in_flight_batch:
+            await in_thread(self._claims.abandon, self._in_flight_batch)
+            self._in_flight_batch = ""
         # Set first, so that new rows get their turn even if taking over keeps failing.
-        self._check_at = asyncio.get_running_loop().time() + POLL_SECONDS
-        claim: Claim | None = await call(self._claims.take_over)
+        self._takeover_check_at = asyncio.get_running_loop().time() + POLL_SECONDS
+        claim: Claim | None = await in_thread(self._claims.take_over)
         if claim is None:
-            await self._log_backlog(call)
+            await self._log_backlog(in_thread)
         else:
-            self._check_at = 0.0  # There may be more abandoned batches.
+            self._takeover_check_at = 0.0  # There may be more abandoned batches.
         return claim
 
-    async def _hand_over(self, client: Client, claim: Claim, outage_log: OutageLog) -> Outcome:
+    async def _submit_batch(self, client: Client, claim: Claim, outage_log: OutageLog) -> Outcome:
         """Submits a batch, retrying until the cluster gives an outcome."""
         while True:
             try:
                 outcome = await hand_over(client.transport, claim)
             except Exception as error:  # A proxy may respond with anything.
-                await self._pause(outage_log.record_error("the cluster", error))
+                await self._back_off(outage_log.record_error("the cluster", error))
                 continue
             outage_log.record_recovery()
             for row_id, reason in outcome.refused.items():
@@ -247,32 +253,32 @@ class Relay:
                 logger.error(message, self, row_id, reason)
             if outcome.no_room and len(claim.rows) == 1:
                 route = route_of(claim.rows[0].job)
-                if route.lane not in self._full:
-                    self._full[route.lane] = route.queue
+                if route.lane not in self._full_queues:
+                    self._full_queues[route.lane] = route.queue
                     message = "%r: jobs for queue %r wait in the outbox: %s"
                     logger.warning(message, self, route.queue, outcome.no_room)
             return outcome
 
     def _log_drained(self) -> None:
-        for lane in [each for each in self._full if not self._claims.is_waiting(each)]:
+        for lane in [each for each in self._full_queues if not self._claims.is_waiting(each)]:
             logger.warning(
                 "%r: jobs for queue %r no longer wait in the outbox, because the queue accepts "
                 "jobs again",
                 self,
-                self._full.pop(lane),
+                self._full_queues.pop(lane),
             )
 
-    async def _log_backlog(self, call: Callable[..., Any]) -> None:
+    async def _log_backlog(self, in_thread: Callable[..., Any]) -> None:
         now = asyncio.get_running_loop().time()
-        if now - self._logged_at < BACKLOG_LOG_SECONDS:
+        if now - self._backlog_logged_at < BACKLOG_LOG_SECONDS:
             return
-        count, oldest_seconds = await call(self._claims.backlog)
+        count, oldest_seconds = await in_thread(self._claims.backlog)
         if oldest_seconds > OLD_SECONDS:
-            self._logged_at = now
+            self._backlog_logged_at = now
             message = "%r: %s jobs wait in the outbox, the oldest for %d s"
             logger.warning(message, self, count, oldest_seconds)
 
-    async def _rest(self, seconds: float) -> bool:
+    async def _wait_for_poll(self, seconds: float) -> bool:
         """Sleeps until the next poll. Returns whether this process wrote a job meanwhile."""
         with suppress(TimeoutError):
             async with asyncio.timeout(min(max(seconds, PAUSE_MIN_SECONDS), PAUSE_MAX_SECONDS)):
@@ -281,7 +287,7 @@ class Relay:
         self._is_woken.clear()
         return is_woken
 
-    async def _pause(self, seconds: float) -> None:
+    async def _back_off(self, seconds: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._is_stopped.wait()
@@ -313,7 +319,7 @@ class OutageLog:
         self._pause_seconds = 0.0
 
 
-async def _in(threads: ThreadPool, function: Callable[..., T], *values: Any) -> T:
+async def _run_in_pool(threads: ThreadPool, function: Callable[..., T], *values: Any) -> T:
     return cast(T, await threads.run(partial(function, *values)))
 
 
@@ -335,15 +341,15 @@ NEAR_SECONDS = 60  # Allowance for clock skew.
 TIMES = ('"delay_seconds"', '"run_at"')
 
 _decode_answer = msgspec.json.Decoder(BatchAnswer, strict=False).decode
-_one_of = msgspec.json.Decoder(msgspec.Raw).decode
-_fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_single_value = msgspec.json.Decoder(msgspec.Raw).decode
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 async def hand_over(transport: Transport, claim: Claim) -> Outcome:
     """Submits the batch and returns its outcome. Raises QuorateError if it must be resent later."""
     began_at = time.monotonic()
     try:
-        answer, is_atomic = await _submit(transport, claim.batch, claim.rows)
+        response, is_atomic = await _submit(transport, claim.batch, claim.rows)
     except QuorateError as error:
         if error.code == SETTLED:
             return Outcome(claim)
@@ -359,14 +365,14 @@ async def hand_over(transport: Transport, claim: Claim) -> Outcome:
         # under the same key either returns that attempt's answer or uses the key up. Only then may
         # the rows go into another batch.
         try:
-            answer, is_atomic = await _submit(transport, claim.batch, ())
+            response, is_atomic = await _submit(transport, claim.batch, ())
         except QuorateError:
             raise error from None  # The first error is more informative.
-        if not answer.ids:
+        if not response.ids:
             return _after_refusal(claim, error, is_invalid)._replace(
                 is_atomic=is_atomic, seconds=seconds
             )
-    return _outcome_of(claim, answer)._replace(is_atomic=is_atomic)
+    return _outcome_of(claim, response)._replace(is_atomic=is_atomic)
 
 
 def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outcome:
@@ -406,49 +412,49 @@ async def _submit(
         raise QuorateError(f"the node's answer to a batch is malformed: {error}") from error
 
 
-def _outcome_of(claim: Claim, answer: BatchAnswer) -> Outcome:
-    if len(answer.ids) != len(claim.rows):
+def _outcome_of(claim: Claim, response: BatchAnswer) -> Outcome:
+    if len(response.ids) != len(claim.rows):
         raise QuorateError(
             "the response to a batch from the outbox is inconsistent: the node answered "
-            f"{len(answer.ids)} ids for {len(claim.rows)} jobs"
+            f"{len(response.ids)} ids for {len(claim.rows)} jobs"
         )
     refused: dict[int, str] = {}
-    for item in answer.errors:
+    for item in response.errors:
         if item.code not in NO_ROOM and not _forbids_queue(item.detail, claim.rows[item.index]):
-            place = (item.pointer or "").removeprefix(f"/{item.index}") or None
+            pointer = (item.pointer or "").removeprefix(f"/{item.index}") or None
             detail = item.detail
             if item.code == PayloadTooLarge.code:
                 detail = f"{detail.partition(': ')[0]}: {SMALLER}"
-            problem = {"code": item.code, "detail": detail, "pointer": place}
+            problem = {"code": item.code, "detail": detail, "pointer": pointer}
             refused[claim.rows[item.index].id] = str(error_from_problem(0, problem))
-    again = [
+    retry_ids = [
         row.id
-        for row, job_id in zip(claim.rows, answer.ids, strict=True)
+        for row, job_id in zip(claim.rows, response.ids, strict=True)
         if job_id is None and row.id not in refused
     ]
-    return Outcome(claim, refused, again)
+    return Outcome(claim, refused, retry_ids)
 
 
 def text_now(row: Row) -> str:
     """Returns the job's JSON, with its delay reduced by the time that it spent in the outbox."""
     try:
-        _one_of(row.job)
+        _decode_single_value(row.job)
     except UNREADABLE:  # An edited row could otherwise be read as two jobs.
         return "null"
     if not any(name in row.job for name in TIMES):
         return row.job
     try:
-        return _timed(row)
+        return _with_remaining_delay(row)
     except UNREADABLE:  # The cluster will report the error.
         return row.job
 
 
-def _timed(row: Row) -> str:
-    fields: dict[str, Any] = _fields_of(row.job)
+def _with_remaining_delay(row: Row) -> str:
+    fields: dict[str, Any] = _decode_fields(row.job)
     delay_seconds = None
     if "delay_seconds" in fields:
-        asked = msgspec.json.decode(fields["delay_seconds"], type=float)
-        delay_seconds = asked - max(0.0, row.age_seconds)
+        requested_delay = msgspec.json.decode(fields["delay_seconds"], type=float)
+        delay_seconds = requested_delay - max(0.0, row.age_seconds)
     elif "run_at" in fields:
         timestamp = msgspec.json.decode(fields["run_at"], type=datetime).timestamp()
         if timestamp > time.time() + NEAR_SECONDS:

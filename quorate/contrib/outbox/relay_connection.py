@@ -46,7 +46,7 @@ class Connection:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._sql = database.dialect
+        self._dialect = database.dialect
         self._raw: Any = None
         self._watchdog: Watchdog | None = None
         self._deadline = inf
@@ -67,7 +67,7 @@ class Connection:
         """Runs the block in a transaction that may write, at the isolation level READ COMMITTED."""
         self._is_in_transaction = True
         try:
-            self.do(self._begin())
+            self.do(self._begin_statement())
             yield
             self.do("COMMIT")
         except BaseException:
@@ -83,7 +83,7 @@ class Connection:
         On PostgreSQL the block is a transaction, which holds the local settings. Other databases
         need no transaction.
         """
-        if self._sql is POSTGRESQL and not self._is_in_transaction:
+        if self._dialect is POSTGRESQL and not self._is_in_transaction:
             with self.transaction():
                 yield
         else:
@@ -100,11 +100,11 @@ class Connection:
         with self._cursor(statement, values) as cursor:
             return int(cursor.rowcount)
 
-    def _begin(self) -> str:
-        if self._sql is not POSTGRESQL:
-            return self._sql.begin
+    def _begin_statement(self) -> str:
+        if self._dialect is not POSTGRESQL:
+            return self._dialect.begin
         statements = [
-            self._sql.begin,
+            self._dialect.begin,
             f"SET LOCAL lock_timeout = {LOCK_SECONDS * 1000:.0f}",
             f"SET LOCAL statement_timeout = {STATEMENT_SECONDS * 1000:.0f}",
             f"SET LOCAL idle_in_transaction_session_timeout = {IDLE_SECONDS * 1000:.0f}",
@@ -119,11 +119,11 @@ class Connection:
 
     def _open(self) -> None:
         raw = self._raw = self._database.connect()
-        if self._sql is POSTGRESQL:
+        if self._dialect is POSTGRESQL:
             if hasattr(raw, "prepare_threshold"):  # psycopg2 never prepares
                 raw.prepare_threshold = None
             self._watchdog = Watchdog(raw.fileno())
-        elif self._sql is MYSQL:  # its drivers get a read timeout when they connect
+        elif self._dialect is MYSQL:  # its drivers get a read timeout when they connect
             raw.cursor().execute(_mysql_limits("mariadb" in raw.get_server_info().lower()))
         else:
             raw.text_factory = lambda data: data.decode(errors="surrogateescape")
@@ -135,17 +135,17 @@ class Connection:
         try:
             if self._raw is None:
                 self._open()
-            self._limit(time.monotonic() + SILENCE_SECONDS)
+            self._set_deadline(time.monotonic() + SILENCE_SECONDS)
             cursor = self._raw.cursor()
-            if self._sql is SQLITE:
+            if self._dialect is SQLITE:
                 execute_retrying_locks(cursor, statement, values)
             else:
                 cursor.execute(statement, values or None)
             yield cursor
         except Exception as error:  # each driver has classes of its own
-            is_silent = time.monotonic() >= self._deadline
+            is_timed_out = time.monotonic() >= self._deadline
             self.close()
-            if is_silent:
+            if is_timed_out:
                 raise DatabaseError(
                     f"the database did not answer within {SILENCE_SECONDS:g} s, so the connection "
                     "was closed"
@@ -154,12 +154,12 @@ class Connection:
                 raise Locked(f"another transaction has locked the outbox: {error}") from error
             raise convert_error(error) from error
         finally:
-            self._limit(inf)
+            self._set_deadline(inf)
             # A cursor that an error still refers to would keep the lock of a closed connection.
             with suppress(Exception):
                 cursor.close()
 
-    def _limit(self, deadline: float) -> None:
+    def _set_deadline(self, deadline: float) -> None:
         self._deadline = deadline
         if self._watchdog is not None:
             self._watchdog.deadline = deadline
@@ -201,13 +201,13 @@ class Watchdog:
         self._is_closed.set()
 
     def _watch(self) -> None:
-        with socket.socket(fileno=self._descriptor) as link:
+        with socket.socket(fileno=self._descriptor) as sock:
             while not self._is_closed.wait(SILENCE_SECONDS / 10):
                 if time.monotonic() >= self.deadline:
                     break
             # This also ends a connection of which a forked child has inherited a copy.
             with suppress(OSError):
-                link.shutdown(socket.SHUT_RDWR)
+                sock.shutdown(socket.SHUT_RDWR)
 
 
 def execute_retrying_locks(cursor: Any, statement: str, values: Sequence[Any]) -> None:
@@ -217,13 +217,13 @@ def execute_retrying_locks(cursor: Any, statement: str, values: Sequence[Any]) -
     SQLite's own busy handler backs off to ten attempts a second. A program that writes back to back
     frees the lock for only a tenth of a millisecond, so it would starve a relay for seconds.
     """
-    give_up_at, pause_seconds = time.monotonic() + SQLITE_BUSY_SECONDS, PAUSE_MIN_SECONDS
+    deadline, pause_seconds = time.monotonic() + SQLITE_BUSY_SECONDS, PAUSE_MIN_SECONDS
     while True:
         try:
             cursor.execute(statement, values)
             return
         except sqlite3.OperationalError as error:
-            if "locked" not in str(error) or time.monotonic() > give_up_at:
+            if "locked" not in str(error) or time.monotonic() > deadline:
                 raise
         time.sleep(pause_seconds)
         pause_seconds = min(pause_seconds * PAUSE_GROWS, PAUSE_MAX_SECONDS)

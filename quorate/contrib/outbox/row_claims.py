@@ -210,9 +210,9 @@ class Claims:
     """Claims batches of outbox rows for one relay, and records their outcomes."""
 
     def __init__(self, database: Database) -> None:
-        self._sql = database.dialect
+        self._dialect = database.dialect
         self._connection = Connection(database)
-        self._floor, self._full_scan_at = 0, 0.0
+        self._floor_id, self._full_scan_at = 0, 0.0
         self._lanes: dict[str, Lane] = {}
         self._was_lane = False  # lanes and new rows take turns
         self._reviewed_key = SERIAL
@@ -247,15 +247,15 @@ class Claims:
             return True
         with self._connection.reading():
             if time.monotonic() >= self._review_at:
-                if self._ask(f"SELECT 1 FROM {TABLE} WHERE batch >= '{SERIAL}' LIMIT 1"):
+                if self._query(f"SELECT 1 FROM {TABLE} WHERE batch >= '{SERIAL}' LIMIT 1"):
                     return True
                 self._review_at = time.monotonic() + REVIEW_EVERY_SECONDS
             with self._scan_floor() as floor:
-                is_new = f"SELECT 1 FROM {TABLE} WHERE batch = '' AND id > {floor} LIMIT 1"
-                found = bool(self._ask(is_new))
-        if found and not floor:
+                new_rows_query = f"SELECT 1 FROM {TABLE} WHERE batch = '' AND id > {floor} LIMIT 1"
+                has_new_rows = bool(self._query(new_rows_query))
+        if has_new_rows and not floor:
             self._full_scan_at = 0.0  # the claim must look as far back
-        return found
+        return has_new_rows
 
     @contextmanager
     def _scan_floor(self) -> Iterator[int]:
@@ -265,9 +265,9 @@ class Claims:
         remove deleted rows, and a scan from the start visits all of them. So the relay scans from
         the start only now and then, to find the rows of long transactions."""
         began_at = time.monotonic()
-        is_full_scan = began_at >= self._full_scan_at or not self._sql.keeps_deleted
+        is_full_scan = began_at >= self._full_scan_at or not self._dialect.keeps_deleted
         try:
-            yield 0 if is_full_scan else self._floor
+            yield 0 if is_full_scan else self._floor_id
         finally:
             if is_full_scan:
                 ended_at = time.monotonic()
@@ -282,26 +282,32 @@ class Claims:
     def abandon(self, batch: str) -> None:
         """Lets any relay take this batch over without waiting for the claim to expire."""
         with self._connection.transaction():
-            self._do(
-                f"UPDATE {TABLE} SET claimed_at = '{LONG_AGO}' WHERE batch = {self._sql.mark}",
+            self._execute(
+                f"UPDATE {TABLE} SET claimed_at = '{LONG_AGO}' WHERE batch = {self._dialect.mark}",
                 batch,
             )
 
     def take_over(self) -> Claim | None:
         """Returns a batch whose claim has expired, and renews the claim."""
-        sql, mark = self._sql, self._sql.mark
-        late = f"abs({sql.age_of('claimed_at')}) > {CLAIM_SECONDS}"  # the clock may be set back
-        first = f"SELECT batch FROM {TABLE} WHERE {IS_CLAIMED} AND {late} ORDER BY batch LIMIT 1"
-        if not self._ask(first):
+        dialect, placeholder = self._dialect, self._dialect.mark
+        is_expired = (
+            f"abs({dialect.age_of('claimed_at')}) > {CLAIM_SECONDS}"  # the clock may be set back
+        )
+        expired_query = (
+            f"SELECT batch FROM {TABLE} WHERE {IS_CLAIMED} AND {is_expired} ORDER BY batch LIMIT 1"
+        )
+        if not self._query(expired_query):
             return None
         with self._connection.transaction():
-            if not (found := self._ask(first + sql.lock)):
+            if not (expired := self._query(expired_query + dialect.lock)):
                 return None
-            (batch,) = found[0]
-            self._do(f"UPDATE {TABLE} SET claimed_at = {sql.now} WHERE batch = {mark}", batch)
-            rows = self._ask(
-                f"SELECT id, job, {sql.age_of('written_at')} FROM {TABLE} WHERE batch = {mark} "
-                "ORDER BY id",
+            (batch,) = expired[0]
+            self._execute(
+                f"UPDATE {TABLE} SET claimed_at = {dialect.now} WHERE batch = {placeholder}", batch
+            )
+            rows = self._query(
+                f"SELECT id, job, {dialect.age_of('written_at')} FROM {TABLE} WHERE batch = "
+                f"{placeholder} ORDER BY id",
                 batch,
             )
         return Claim(batch, [_row(*row) for row in rows]) if rows else None
@@ -310,27 +316,27 @@ class Claims:
 
     def backlog(self) -> tuple[str, float]:
         """Returns the number of waiting jobs as text, and the age of the oldest in seconds."""
-        age = self._sql.age_of("written_at")
-        first = self._ask(f"SELECT {age} FROM {TABLE} WHERE {IS_WAITING} ORDER BY id LIMIT 1")
-        if not first:
+        age = self._dialect.age_of("written_at")
+        oldest = self._query(f"SELECT {age} FROM {TABLE} WHERE {IS_WAITING} ORDER BY id LIMIT 1")
+        if not oldest:
             return "0", 0.0
-        some = f"SELECT 1 FROM {TABLE} WHERE {IS_WAITING} LIMIT {COUNTED_MAX + 1}"
-        ((count,),) = self._ask(f"SELECT count(*) FROM ({some}) AS waiting")
-        shown = f"over {COUNTED_MAX}" if count > COUNTED_MAX else str(count)
-        return shown, float(first[0][0] or 0)
+        capped_query = f"SELECT 1 FROM {TABLE} WHERE {IS_WAITING} LIMIT {COUNTED_MAX + 1}"
+        ((count,),) = self._query(f"SELECT count(*) FROM ({capped_query}) AS waiting")
+        count_text = f"over {COUNTED_MAX}" if count > COUNTED_MAX else str(count)
+        return count_text, float(oldest[0][0] or 0)
 
     def listing(self, limit: int) -> list[Any]:
         """Returns the id, job text, age, status and reason of each row, refused rows first."""
-        age = self._sql.age_of("written_at")
-        found: list[Any] = []
+        age = self._dialect.age_of("written_at")
+        rows: list[Any] = []
         for status, condition in (
             ("refused", IS_REFUSED),
             ("claimed", IS_CLAIMED),
             ("waiting", IS_WAITING),
         ):
-            for row_id, job, age_seconds, batch, error in self._ask(
+            for row_id, job, age_seconds, batch, error in self._query(
                 f"SELECT id, job, {age}, batch, error FROM {TABLE} WHERE {condition} "
-                f"ORDER BY id LIMIT {max(0, limit - len(found))}"
+                f"ORDER BY id LIMIT {max(0, limit - len(rows))}"
             ):
                 reason = error
                 if batch.startswith(SERIAL):
@@ -339,23 +345,23 @@ class Claims:
                     reason = f"{BEHIND_QUEUE}: {error}" if error else BEHIND_QUEUE
                 row = _row(row_id, job, age_seconds)
                 text = row.job.encode(errors="replace").decode()
-                found.append((row.id, text, row.age_seconds, status, reason))
-        return found
+                rows.append((row.id, text, row.age_seconds, status, reason))
+        return rows
 
     def retry(self, ids: Sequence[int]) -> int:
         """Lets refused rows be submitted again: those in `ids`, or all of them. Returns their
         number."""
-        chosen = f" AND id IN ({_listed(ids)})" if ids else ""
+        id_filter = f" AND id IN ({_id_list(ids)})" if ids else ""
         with self._connection.transaction():
-            return self._do(
+            return self._execute(
                 f"UPDATE {TABLE} SET batch = '', claimed_at = NULL, error = NULL "
-                f"WHERE {IS_REFUSED}{chosen}"
+                f"WHERE {IS_REFUSED}{id_filter}"
             )
 
     # -- outcomes --------------------------------------------------------------------------------
 
     def _record(self, outcome: Outcome) -> None:
-        claim, mark = outcome.claim, self._sql.mark
+        claim, placeholder = outcome.claim, self._dialect.mark
         if any(KEY_FIELD in row.job for row in claim.rows):
             self._review_soon()
         if outcome.no_room:
@@ -363,24 +369,24 @@ class Claims:
             return
         for row in claim.rows if outcome.refused else ():
             if row.id in outcome.refused:
-                self._do(
-                    f"UPDATE {TABLE} SET batch = {mark}, error = {mark} "
-                    f"WHERE batch = {mark} AND id = {mark}",
+                self._execute(
+                    f"UPDATE {TABLE} SET batch = {placeholder}, error = {placeholder} "
+                    f"WHERE batch = {placeholder} AND id = {placeholder}",
                     route_of(row.job).refused, _storable(outcome.refused[row.id]),
                     claim.batch, row.id,
                 )  # fmt: skip
         if outcome.again:
-            self._do(
+            self._execute(
                 f"UPDATE {TABLE} SET batch = '', claimed_at = NULL "
-                f"WHERE batch = {mark} AND id IN ({_listed(outcome.again)})",
+                f"WHERE batch = {placeholder} AND id IN ({_id_list(outcome.again)})",
                 claim.batch,
             )
         # MySQL may prefer a table scan, which waits for every row that is not committed yet.
         source = f"{TABLE} FROM {TABLE} FORCE INDEX ({TABLE}_batch)"
-        source = source if self._sql is MYSQL else f"FROM {TABLE}"
-        self._do(f"DELETE {source} WHERE batch = {mark}", claim.batch)
+        source = source if self._dialect is MYSQL else f"FROM {TABLE}"
+        self._execute(f"DELETE {source} WHERE batch = {placeholder}", claim.batch)
         if claim.lane in self._lanes:
-            self._lanes[claim.lane].accepted(self._sql.rows_max)
+            self._lanes[claim.lane].accepted(self._dialect.rows_max)
 
     def _defer(self, outcome: Outcome) -> None:
         """Moves the rows of a batch for which the cluster had no room into the lanes of their
@@ -397,19 +403,21 @@ class Claims:
                 lane.refused(count, outcome.seconds)
         states = {row_id: route.lane + route.key for row_id, route in routes.items()}
         reason = _storable(outcome.no_room) if len(counts) == 1 else None
-        self._move(states, reason, outcome.claim.batch)
+        self._set_states(states, reason, outcome.claim.batch)
 
-    def _move(self, states: Mapping[int, str], reason: str | None = None, batch: str = "") -> None:
+    def _set_states(
+        self, states: Mapping[int, str], reason: str | None = None, batch: str = ""
+    ) -> None:
         """Sets the state of each row. The rows must be locked, or must still belong to `batch`."""
-        mark = self._sql.mark
+        placeholder = self._dialect.mark
         if len(distinct := set(states.values())) == 1:
             state = f"'{distinct.pop()}'"
         else:
             cases = " ".join(f"WHEN {row_id} THEN '{name}'" for row_id, name in states.items())
             state = f"CASE id {cases} END"
-        self._do(
-            f"UPDATE {TABLE} SET batch = {state}, claimed_at = NULL, error = {mark} "
-            f"WHERE id IN ({_listed(states)})" + (f" AND batch = {mark}" if batch else ""),
+        self._execute(
+            f"UPDATE {TABLE} SET batch = {state}, claimed_at = NULL, error = {placeholder} "
+            f"WHERE id IN ({_id_list(states)})" + (f" AND batch = {placeholder}" if batch else ""),
             *((reason, batch) if batch else (reason,)),
         )
 
@@ -417,7 +425,7 @@ class Claims:
 
     def _claim(self, batch: str, rows_max: int) -> Claim | None:
         # A backlog is moved aside in large steps, however small the batches are.
-        scan_max = self._sql.rows_max if self.has_moved else rows_max
+        scan_max = self._dialect.rows_max if self.has_moved else rows_max
         self.has_moved = False
         lane = self._due_lane()
         sources = [""] if not lane else ["", lane] if self._was_lane else [lane, ""]
@@ -428,9 +436,10 @@ class Claims:
                 rows = self._choose(self._new_rows(scan_max), rows_max, source)
             if rows:
                 self._was_lane = bool(source)
-                self._do(
-                    f"UPDATE {TABLE} SET batch = {self._sql.mark}, claimed_at = {self._sql.now}, "
-                    f"error = NULL WHERE id IN ({_listed(row.id for row in rows)})",
+                self._execute(
+                    f"UPDATE {TABLE} SET batch = {self._dialect.mark}, claimed_at = "
+                    f"{self._dialect.now}, "
+                    f"error = NULL WHERE id IN ({_id_list(row.id for row in rows)})",
                     batch,
                 )
                 return Claim(batch, rows, source)
@@ -443,12 +452,12 @@ class Claims:
 
     def _new_rows(self, rows_max: int) -> list[Row]:
         with self._scan_floor() as floor:
-            rows = self._lock(f"batch = '' AND id > {floor}", rows_max)
+            rows = self._lock_rows(f"batch = '' AND id > {floor}", rows_max)
         if floor and any(KEY_FIELD in row.job for row in rows):
             # A long transaction may have committed an earlier job of the key below the floor.
-            rows = self._lock("batch = ''", rows_max)
+            rows = self._lock_rows("batch = ''", rows_max)
         if rows:
-            self._floor = max(0, rows[-1].id - LATE_ROWS)
+            self._floor_id = max(0, rows[-1].id - LATE_ROWS)
         return rows
 
     def _lane_rows(self, name: str, rows_max: int) -> list[Row]:
@@ -457,7 +466,9 @@ class Claims:
         ids = self._first_ids(starts_with(name), limit + 1)
         rows = []
         if ids:
-            rows = self._lock(f"id IN ({_listed(ids[:limit])}) AND {starts_with(name)}", limit)
+            rows = self._lock_rows(
+                f"id IN ({_id_list(ids[:limit])}) AND {starts_with(name)}", limit
+            )
         if len(rows) == len(ids) and (not ids or lane.rows_max > len(ids)):
             del self._lanes[name]  # The lane is empty, and the queue seems to have room.
         elif not rows:
@@ -467,26 +478,28 @@ class Claims:
     def _first_ids(self, condition: str, limit: int) -> list[int]:
         """Returns the lowest matching ids without locking. To sort in a locking query, MySQL would
         lock every matching row."""
-        found = self._ask(f"SELECT id FROM {TABLE} WHERE {condition} ORDER BY id LIMIT {limit}")
-        return [row_id for (row_id,) in found]
+        rows = self._query(f"SELECT id FROM {TABLE} WHERE {condition} ORDER BY id LIMIT {limit}")
+        return [row_id for (row_id,) in rows]
 
-    def _lock(self, condition: str, rows_max: int) -> list[Row]:
+    def _lock_rows(self, condition: str, rows_max: int) -> list[Row]:
         """Locks and reads the first rows that nobody else has locked, up to BYTES_MAX."""
-        sql = self._sql
-        found = self._ask(
+        dialect = self._dialect
+        records = self._query(
             f"SELECT id, size, CASE WHEN size <= {SMALL_BYTES} THEN job END, "
-            f"{sql.age_of('written_at')} FROM {TABLE} WHERE {condition} "
-            f"ORDER BY id LIMIT {rows_max}{sql.lock}"
+            f"{dialect.age_of('written_at')} FROM {TABLE} WHERE {condition} "
+            f"ORDER BY id LIMIT {rows_max}{dialect.lock}"
         )
         rows: list[Row] = []
         size_left = BYTES_MAX
-        for row_id, size, small, age in found:
+        for row_id, size, inline_job, age in records:
             size_left -= (size if isinstance(size, int) else BYTES_MAX) + 1
             if size_left < 0 and rows:
                 break
-            job = small
+            job = inline_job
             if job is None:
-                ((job,),) = self._ask(f"SELECT job FROM {TABLE} WHERE id = {sql.mark}", row_id)
+                ((job,),) = self._query(
+                    f"SELECT job FROM {TABLE} WHERE id = {dialect.mark}", row_id
+                )
             rows.append(_row(row_id, job, age))
         return rows
 
@@ -497,22 +510,24 @@ class Claims:
         if not joins_lanes and not any(KEY_FIELD in row.job for row in rows):
             return rows[:rows_max]
         routes = {row.id: route_of(row.job) for row in rows}
-        barriers = self._barriers({at: route.key for at, route in routes.items() if route.key})
+        barriers = self._barriers(
+            {row_id: route.key for row_id, route in routes.items() if route.key}
+        )
         chosen: list[Row] = []
-        moved: dict[int, str] = {}
+        deferred: dict[int, str] = {}
         for row in rows:
             route = routes[row.id]
             if joins_lanes and route.lane in self._lanes:
-                moved[row.id] = route.lane + route.key
+                deferred[row.id] = route.lane + route.key
                 if route.key:
                     barriers[route.key] = -inf
             elif barriers.get(route.key, inf) < row.id:
-                moved[row.id] = SERIAL + route.key
+                deferred[row.id] = SERIAL + route.key
                 self._review_soon()
             elif len(chosen) < rows_max:
                 chosen.append(row)
-        if moved:
-            self._move(moved)
+        if deferred:
+            self._set_states(deferred)
             self.has_moved = True
         return chosen
 
@@ -524,15 +539,15 @@ class Claims:
         """
         if not keys:
             return {}
-        wanted = set(keys.values())
-        earlier = f"id < {max(keys)} AND id NOT IN ({_listed(keys)})"
-        read = f"SELECT id, batch, job FROM {TABLE} WHERE job LIKE '%{KEY_FIELD}%' AND "
-        parts = [read + IS_CLAIMED, f"{read}batch = '' AND {earlier}"]
+        wanted_keys = set(keys.values())
+        earlier = f"id < {max(keys)} AND id NOT IN ({_id_list(keys)})"
+        select_keyed = f"SELECT id, batch, job FROM {TABLE} WHERE job LIKE '%{KEY_FIELD}%' AND "
+        parts = [select_keyed + IS_CLAIMED, f"{select_keyed}batch = '' AND {earlier}"]
         lanes = sorted(self._lanes)[:LANES_BY_INDEX]
-        names = (prefix + key for prefix in (HOLDING, SERIAL, *lanes) for key in wanted)
-        conditions = [f"batch IN ({_quoted(names)})"]
+        names = (prefix + key for prefix in (HOLDING, SERIAL, *lanes) for key in wanted_keys)
+        conditions = [f"batch IN ({_quoted_list(names)})"]
         # Between the known lanes there may be others, which are usually empty.
-        has_key = f"substr(batch, {LANE_CHARACTERS + 1}) IN ({_quoted(wanted)})"
+        has_key = f"substr(batch, {LANE_CHARACTERS + 1}) IN ({_quoted_list(wanted_keys)})"
         for start, end in zip(
             (WAITING, *map(end_of, lanes)), (*lanes, end_of(WAITING)), strict=True
         ):
@@ -542,9 +557,9 @@ class Claims:
             for each in conditions
         ]
         barriers: dict[str, float] = {}
-        for row_id, batch, job in self._ask(" UNION ALL ".join(parts)):
+        for row_id, batch, job in self._query(" UNION ALL ".join(parts)):
             key = batch.rpartition(".")[2] if job is None else route_of(job).key
-            if key in wanted:
+            if key in wanted_keys:
                 is_claimed = "" < batch < REFUSED
                 barriers[key] = min(barriers.get(key, inf), -inf if is_claimed else row_id)
         return barriers
@@ -562,47 +577,51 @@ class Claims:
         """
         began_at = time.monotonic()
         after = WAITING
-        while found := self._ask(
-            f"SELECT batch FROM {TABLE} WHERE batch >= {self._sql.mark} "
+        while rows := self._query(
+            f"SELECT batch FROM {TABLE} WHERE batch >= {self._dialect.mark} "
             f"AND batch < '{end_of(WAITING)}' ORDER BY batch LIMIT 1",
             after,
         ):
-            name = found[0][0][:LANE_CHARACTERS]
+            name = rows[0][0][:LANE_CHARACTERS]
             if is_lane(name):
                 self._lanes.setdefault(name, Lane())
             after = name + "~"  # after the digests of all keys
-        heads = self._ask(
-            f"SELECT min(id), batch FROM {TABLE} WHERE batch > {self._sql.mark} "
+        heads = self._query(
+            f"SELECT min(id), batch FROM {TABLE} WHERE batch > {self._dialect.mark} "
             f"AND batch < '{end_of(SERIAL)}' GROUP BY batch ORDER BY batch LIMIT {KEYS_AT_ONCE}",
             self._reviewed_key,
         )
         self._reviewed_key = heads[-1][1] if len(heads) == KEYS_AT_ONCE else SERIAL
-        keys = {at: key for at, batch in heads if (key := batch.removeprefix(SERIAL)).isalnum()}
+        keys = {
+            row_id: key for row_id, batch in heads if (key := batch.removeprefix(SERIAL)).isalnum()
+        }
         barriers = self._barriers(keys)
-        free = [SERIAL + key for at, key in keys.items() if barriers.get(key, inf) > at]
+        unblocked = [
+            SERIAL + key for row_id, key in keys.items() if barriers.get(key, inf) > row_id
+        ]
         ended_at = time.monotonic()
         self._review_earliest_at = ended_at + REST_FACTOR * (ended_at - began_at)
         self._review_at = max(self._review_earliest_at, ended_at + REVIEW_EVERY_SECONDS)
-        if free:
-            self._release(f"batch IN ({_quoted(free)})")
+        if unblocked:
+            self._release(f"batch IN ({_quoted_list(unblocked)})")
 
     def _release(self, condition: str) -> None:
         """Resets the oldest rows that match `condition` to "not examined", so that they can be
         claimed.
         """
-        if ids := self._first_ids(condition, self._sql.rows_max):
-            locked = self._ask(
-                f"SELECT id FROM {TABLE} WHERE id IN ({_listed(ids)}) AND {condition}"
-                + self._sql.lock
+        if ids := self._first_ids(condition, self._dialect.rows_max):
+            locked = self._query(
+                f"SELECT id FROM {TABLE} WHERE id IN ({_id_list(ids)}) AND {condition}"
+                + self._dialect.lock
             )
             if locked:
-                self._move({row_id: "" for (row_id,) in locked})
+                self._set_states({row_id: "" for (row_id,) in locked})
                 self._full_scan_at = 0.0
 
-    def _ask(self, statement: str, *values: Any) -> Sequence[Any]:
+    def _query(self, statement: str, *values: Any) -> Sequence[Any]:
         return self._connection.ask(statement, *values)
 
-    def _do(self, statement: str, *values: Any) -> int:
+    def _execute(self, statement: str, *values: Any) -> int:
         return self._connection.do(statement, *values)
 
 
@@ -619,10 +638,10 @@ def _storable(reason: str) -> str:
     return text.replace("\0", "\\x00")
 
 
-def _listed(ids: Iterable[int]) -> str:
+def _id_list(ids: Iterable[int]) -> str:
     return ",".join(map(str, ids))
 
 
-def _quoted(names: Iterable[str]) -> str:
+def _quoted_list(names: Iterable[str]) -> str:
     """Quotes names as an SQL list. It does not escape, so pass only prefixes and digests."""
     return ",".join(f"'{name}'" for name in names)

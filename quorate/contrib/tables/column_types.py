@@ -89,8 +89,8 @@ def kind_of(type_name: str) -> Kind:
         return Kind(name)
     if bare.endswith("int"):
         return Kind(name, 38)
-    found = _MODIFIERS.search(text)
-    return Kind(name, int(found[1]), int(found[2] or 0)) if found else Kind(name)
+    match = _MODIFIERS.search(text)
+    return Kind(name, int(match[1]), int(match[2] or 0)) if match else Kind(name)
 
 
 def requested_kind(type_name: str) -> Kind:
@@ -104,7 +104,7 @@ def requested_kind(type_name: str) -> Kind:
     return kind
 
 
-_OF_TYPES = {
+_KIND_BY_TYPE = {
     int: "integer", float: "double", str: "text", bool: "boolean", bytes: "bytes", date: "date",
     time: "time", datetime: "timestamp", Decimal: "decimal", UUID: "uuid", dict: "json",
     list: "json",
@@ -113,11 +113,11 @@ _OF_TYPES = {
 
 def kind_of_values(values: Iterable[Any]) -> Kind:
     """Infer the kind of a column without a declared type."""
-    found = [value for value in values if value is not None]
-    names = {_OF_TYPES.get(kind, "text") for kind in set(map(type, found))}
-    if names == {"integer"} and any(abs(value) > INTEGER_MAX for value in found):
+    non_null = [value for value in values if value is not None]
+    names = {_KIND_BY_TYPE.get(kind, "text") for kind in set(map(type, non_null))}
+    if names == {"integer"} and any(abs(value) > INTEGER_MAX for value in non_null):
         return Kind("decimal", 38)
-    if names == {"timestamp"} and any(value.tzinfo for value in found):
+    if names == {"timestamp"} and any(value.tzinfo for value in non_null):
         return Kind("timestamptz")
     if names == {"integer", "double"}:
         return Kind("double")
@@ -133,7 +133,7 @@ def decimal_size(values: Iterable[Any]) -> tuple[int, int]:
         except (ValueError, ArithmeticError):
             continue
         if number.is_finite() and number:
-            before, after = max(before, number.adjusted() + 1), max(after, _places(number))
+            before, after = max(before, number.adjusted() + 1), max(after, _decimal_places(number))
     return before, after
 
 
@@ -154,7 +154,7 @@ def unchecked_types(kind: Kind, source: Kind) -> frozenset[type]:
         return _NULL | {str}
     if kind.name in ("time", "timestamp", "timestamptz") or kind.digits:
         return _NULL
-    return _NULL | {known for known, name in _OF_TYPES.items() if name == kind.name}
+    return _NULL | {python_type for python_type, name in _KIND_BY_TYPE.items() if name == kind.name}
 
 
 _LONG_FRACTION = re.compile(r"[.,]\d{6}(\d*[1-9])")
@@ -177,9 +177,9 @@ def converted_column(values: Sequence[Any], types: set[type], kind: Kind) -> Seq
         )
         return values if is_exact else None
     if kind.name in DATES and types <= {str} and kind.fraction >= MICROSECONDS:
-        read: Any = date.fromisoformat if kind.name == "date" else datetime.fromisoformat
+        parse: Any = date.fromisoformat if kind.name == "date" else datetime.fromisoformat
         try:
-            parsed = [None if value is None else read(value) for value in values]
+            parsed = [None if value is None else parse(value) for value in values]
         except ValueError:
             return None
         if kind.name == "date":
@@ -203,7 +203,7 @@ def _number(value: Any) -> Decimal:
     return number
 
 
-def _places(number: Decimal) -> int:
+def _decimal_places(number: Decimal) -> int:
     """Return the number of decimal places, ignoring trailing zeros. For 1200, it is -2."""
     return -int(number.normalize(_UNROUNDED).as_tuple().exponent)
 
@@ -241,23 +241,26 @@ def _double(value: Any, kind: Kind) -> float:
     if isinstance(value, float):
         return float(value)
     number = _number(value)
-    found = float(number)
-    if not number.is_finite() or number == Decimal(found):
-        return found
+    as_float = float(number)
+    if not number.is_finite() or number == Decimal(as_float):
+        return as_float
     digits = len(number.as_tuple().digits)
     # The float must print as the same number, in its shortest form or with as many digits.
-    if isinstance(value, int) or number not in (_number(found), Decimal(f"{found:.{digits}g}")):
+    if isinstance(value, int) or number not in (
+        _number(as_float),
+        Decimal(f"{as_float:.{digits}g}"),
+    ):
         raise Inexact(f"{value!r:.200} would lose digits in a 64-bit floating-point column")
-    return found
+    return as_float
 
 
 def _single(value: Any, kind: Kind) -> float:
-    wanted = _double(value, kind)
-    stored: float = struct.unpack("f", struct.pack("f", wanted))[0]
-    if stored == wanted or math.isnan(wanted):
+    as_double = _double(value, kind)
+    stored: float = struct.unpack("f", struct.pack("f", as_double))[0]
+    if stored == as_double or math.isnan(as_double):
         return stored
     printed = (float(f"{stored:.{digits}g}") for digits in range(1, 10))
-    if isinstance(value, int) or wanted not in printed:
+    if isinstance(value, int) or as_double not in printed:
         raise Inexact(f"{value!r:.200} would lose digits in a 32-bit floating-point column")
     return stored
 
@@ -275,17 +278,17 @@ def _with_fraction(parsed: datetime | time, value: Any, kind: Kind) -> Any:
 
     Python drops nanoseconds, so a value with more than six fractional digits is returned as text.
     """
-    found = _LONG_FRACTION.search(str(value))
-    more = found[1] if found else ""
-    if len(f"{parsed.microsecond:06}{more}".rstrip("0")) > kind.fraction:
+    match = _LONG_FRACTION.search(str(value))
+    extra_digits = match[1] if match else ""
+    if len(f"{parsed.microsecond:06}{extra_digits}".rstrip("0")) > kind.fraction:
         raise Inexact(
             f"{value!r:.200} has more than {kind.fraction} digits of fractional seconds, which "
             "the column would lose"
         )
-    if not more:
+    if not extra_digits:
         return parsed
     text = parsed.isoformat(timespec="microseconds").replace("T", " ")
-    return re.sub(r"\.\d{6}", lambda digits: digits[0] + more, text, count=1)
+    return re.sub(r"\.\d{6}", lambda digits: digits[0] + extra_digits, text, count=1)
 
 
 def _timestamp(value: Any, kind: Kind) -> Any:

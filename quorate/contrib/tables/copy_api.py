@@ -72,18 +72,18 @@ def copy(
     kinds = {column: requested_kind(text) for column, text in (types or {}).items()}
     is_transformed = bool(transform or transform_batch)
     with ExitStack() as stack:
-        into = _target(target, name, order, replace, stack)
-        table, existing = into.table, into.table.existing_columns()
-        is_csv = isinstance(into, TargetFile) and into.is_csv
+        destination = _open_target(target, name, order, replace, stack)
+        table, existing = destination.table, destination.table.existing_columns()
+        is_csv = isinstance(destination, TargetFile) and destination.is_csv
 
         def wanted_kind(column: str) -> str:
             if is_transformed or column in order.by:
                 return ""
-            found = table.matching(existing, column)
-            kind = found.kind if found else kinds.get(column)
+            target_column = table.matching(existing, column)
+            kind = target_column.kind if target_column else kinds.get(column)
             return kind.name if kind else "csv" if is_csv else ""
 
-        store, place = _source(source, wanted_kind, stack)
+        store, location = _open_source(source, wanted_kind, stack)
         is_same_product = type(store) is type(table.store) and not isinstance(store, SQLiteStore)
 
         def keeps_type(column: Column) -> bool:
@@ -92,12 +92,12 @@ def copy(
             is_json = is_csv and column.kind.name == "nested"
             return not is_json and table.keeps_type(existing, column)
 
-        reader = Reader(store, place.relation, order, keeps_type)
-        load = Load(reader, table, order, _job())
-        progress = load.begin(place.shown)
+        reader = Reader(store, location.relation, order, keeps_type)
+        load = Load(reader, table, order, _current_job())
+        progress = load.begin(location.shown)
         try:
             is_plain = not (order.by or is_transformed or types)
-            count = into.fill(reader, store, place) if is_plain else None
+            count = destination.fill(reader, store, location) if is_plain else None
             if count is not None:
                 load.count(count)
                 return load.loaded()
@@ -107,7 +107,7 @@ def copy(
             if retry_rejected and progress.cursor:
                 load.retry_rejected(rows)
             load.run(rows, progress, batch, rejected_max)
-            into.publish()
+            destination.publish()
         except Exception:
             table.discard()
             raise
@@ -129,38 +129,40 @@ async def copy_async(*arguments: Any, **options: Any) -> Loaded:
 
 def start_anew(target: str) -> None:
     """Empty the table and delete its cursors, so that the next `copy` loads all rows."""
-    place = place_of(target)
-    store = open_store(place.database, writes=True)
+    location = place_of(target)
+    store = open_store(location.database, writes=True)
     try:
-        Target(store, place.relation, "", ()).empty()
+        Target(store, location.relation, "", ()).empty()
     finally:
         store.close()
 
 
-def _target(
+def _open_target(
     address: str, name: str, order: Order, replace: bool, stack: ExitStack
 ) -> Target | TargetFile:
     if is_file(address):
         file = TargetFile(address)
         stack.callback(file.close)
         return file
-    place = place_of(address)
-    store = open_store(place.database, creates=True)
+    location = place_of(address)
+    store = open_store(location.database, creates=True)
     stack.callback(store.close)
-    return Target(store, place.relation, name, order.key, replaces=replace)
+    return Target(store, location.relation, name, order.key, replaces=replace)
 
 
-def _source(source: str | Query | CSV, wanted: WantedKind, stack: ExitStack) -> tuple[Store, Place]:
+def _open_source(
+    source: str | Query | CSV, wanted_kind: WantedKind, stack: ExitStack
+) -> tuple[Store, Place]:
     if isinstance(source, CSV) or (isinstance(source, str) and is_file(source)):
-        return stack.enter_context(source_file(source, wanted))
-    place = place_of(source)
-    store = open_store(place.database)
+        return stack.enter_context(source_file(source, wanted_kind))
+    location = place_of(source)
+    store = open_store(location.database)
     stack.callback(store.close)
-    return store, place
+    return store, location
 
 
-def _names(given: str | Sequence[str]) -> tuple[str, ...]:
-    return (given,) if isinstance(given, str) else tuple(given)
+def _names(columns: str | Sequence[str]) -> tuple[str, ...]:
+    return (columns,) if isinstance(columns, str) else tuple(columns)
 
 
 def _check(order: Order, target: str, replace: bool, batch: int) -> None:
@@ -182,7 +184,7 @@ def _check(order: Order, target: str, replace: bool, batch: int) -> None:
         raise ValueError("`late` reads some rows again, so it needs `key` to avoid duplicates.")
 
 
-def _job() -> Context | None:
+def _current_job() -> Context | None:
     try:
         return current()
     except LookupError:

@@ -64,17 +64,17 @@ def expressions(
     # A CSV target needs no types either, unless decimal commas have to become points.
     as_written = ("text", "csv") if decimal == "." else ("text",)
     casts = [
-        None if wanted(name) in as_written else _candidate(store, raw, name, decimal)
+        None if wanted(name) in as_written else _candidate_cast(store, raw, name, decimal)
         for name in names
     ]
     # This scan also makes DuckDB check the whole file before the first row is loaded.
-    asked = ", ".join(
+    conditions = ", ".join(
         cast.condition if cast else f"count({quoted(name)}) < 0"
         for name, cast in zip(names, casts, strict=True)
     )
-    (found,) = store.ask(f"SELECT {asked} FROM {raw}")
+    (results,) = store.ask(f"SELECT {conditions} FROM {raw}")
     result = []
-    for name, cast, fits in zip(names, casts, found, strict=True):
+    for name, cast, fits in zip(names, casts, results, strict=True):
         column, value = f"trim({quoted(name)})", quoted(name)
         if cast and fits:
             value = f"CASE WHEN {column} <> '' THEN {cast.value} END"
@@ -88,21 +88,21 @@ def expressions(
 def check_thousands(store: Store, raw: str, names: Sequence[str], wanted: WantedKind) -> None:
     """Raise AmbiguousNumber for a column of numbers in which every point could group thousands."""
     names = [name for name in names if wanted(name) in ("", *NUMBERS)]
-    asked = []
+    probes = []
     for name in names:
         column = f"trim({quoted(name)})"
         fits = f"{column} = '' OR {_matches(column, NUMBER[','])}"
         if wanted(name):  # Values that are no numbers at all will be rejected one by one.
             fits += f" OR NOT {_matches(column, NUMBER['.'])}"
         example = f"first({column}) FILTER ({_matches(column, _GROUPED)})"
-        asked.append(f"CASE WHEN bool_and({fits}) THEN {example} END")
-    found = store.ask(f"SELECT {', '.join(asked)} FROM {raw}")[0] if asked else ()
-    for name, value in zip(names, found, strict=True):
+        probes.append(f"CASE WHEN bool_and({fits}) THEN {example} END")
+    examples = store.ask(f"SELECT {', '.join(probes)} FROM {raw}")[0] if probes else ()
+    for name, value in zip(names, examples, strict=True):
         if value:
             raise AmbiguousNumber(name, value)
 
 
-def _candidate(store: Store, raw: str, name: str, decimal: str) -> _Cast | None:
+def _candidate_cast(store: Store, raw: str, name: str, decimal: str) -> _Cast | None:
     """Return the first cast that fits the first rows, or None for text."""
     column = f"trim({quoted(name)})"
     number = _with_point(column) if decimal == "," else column
@@ -113,7 +113,7 @@ def _candidate(store: Store, raw: str, name: str, decimal: str) -> _Cast | None:
         f"OR TRY_CAST({number} AS DOUBLE)::VARCHAR = {number})"
     )
     casts = []
-    for pattern, value, kind, more in (
+    for pattern, value, kind, extra_condition in (
         ("0|-?[1-9][0-9]{0,18}", column, "BIGINT", ""),
         (NUMBER[decimal], number, "DOUBLE", is_exact),
         ("(?i:true|false)", column, "BOOLEAN", ""),
@@ -121,14 +121,17 @@ def _candidate(store: Store, raw: str, name: str, decimal: str) -> _Cast | None:
         (DAY + TIME, column, "TIMESTAMP", ""),
         (DAY + TIME + _ZONE, column, "TIMESTAMPTZ", ""),
     ):
-        fits = f"{_matches(column, pattern)} AND TRY_CAST({value} AS {kind}) IS NOT NULL{more}"
+        fits = (
+            f"{_matches(column, pattern)} AND TRY_CAST({value} AS {kind}) IS NOT "
+            f"NULL{extra_condition}"
+        )
         condition = f"bool_and({fits}) FILTER ({column} <> '')"
         if kind == "DOUBLE" and decimal == ".":
             condition += f" AND {_zeros_are_padding(column)}"
         casts.append(_Cast(f"CAST({value} AS {kind})", condition))
-    first = f"(SELECT {quoted(name)} FROM {raw} LIMIT {SAMPLE_ROWS})"
-    (found,) = store.ask(f"SELECT {', '.join(cast.condition for cast in casts)} FROM {first}")
-    return next((cast for cast, fits in zip(casts, found, strict=True) if fits), None)
+    sample = f"(SELECT {quoted(name)} FROM {raw} LIMIT {SAMPLE_ROWS})"
+    (results,) = store.ask(f"SELECT {', '.join(cast.condition for cast in casts)} FROM {sample}")
+    return next((cast for cast, fits in zip(casts, results, strict=True) if fits), None)
 
 
 def _zeros_are_padding(column: str) -> str:
@@ -193,7 +196,7 @@ class _Shape(NamedTuple):
 
     def records(self) -> Iterator[Record]:
         """Yield the records after the header."""
-        with _text(self.path) as lines:
+        with _open_text(self.path) as lines:
             found = records(islice(lines, self.skip, None), self.delimiter, self.skip + 1)
             yield from islice(found, int(self.has_header), None)
 
@@ -216,7 +219,7 @@ def relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> st
         raise LoadRefused(f"The CSV file {file.path} cannot be read: {reason}.") from error
 
 
-def _relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> str:
+def _relation_of(store: Store, file: CSV, folder: Path, wanted_kind: WantedKind) -> str:
     shape, sample = _detect(file, _as_utf8(file, folder))
     # Where a comma is the decimal mark, spreadsheets use another delimiter.
     may_group = not file.decimal and (
@@ -224,26 +227,30 @@ def _relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> s
     )
 
     def relation(shape: _Shape) -> str:
-        raw, names = _raw(shape), list(shape.names)
+        raw, names = _read_csv_sql(shape), list(shape.names)
         if shape.optional:
-            used = f"SELECT 1 FROM {raw} WHERE trim({quoted(shape.optional)}) <> '' LIMIT 1"
-            names = names if store.ask(used) else names[:-1]
+            has_values_query = (
+                f"SELECT 1 FROM {raw} WHERE trim({quoted(shape.optional)}) <> '' LIMIT 1"
+            )
+            names = names if store.ask(has_values_query) else names[:-1]
         if may_group:
-            check_thousands(store, raw, names, wanted)
-        columns = expressions(store, raw, names, file.decimal or ".", wanted)
+            check_thousands(store, raw, names, wanted_kind)
+        columns = expressions(store, raw, names, file.decimal or ".", wanted_kind)
         # Spreadsheets save an empty row as a line of delimiters.
-        some = " OR ".join(f"{quoted(name)} IS NOT NULL" for name in names)
-        return f"(SELECT {', '.join(columns)} FROM {raw} WHERE {some})"
+        not_empty = " OR ".join(f"{quoted(name)} IS NOT NULL" for name in names)
+        return f"(SELECT {', '.join(columns)} FROM {raw} WHERE {not_empty})"
 
     try:
-        if _starts_plainly(shape):
+        if _is_start_parsable(shape):
             with suppress(*store.row_errors):
                 return relation(shape)
-        return relation(_rewritten(shape, folder / "clean.csv"))
+        return relation(_rewrite_clean(shape, folder / "clean.csv"))
     except AmbiguousNumber as error:
         name, value = error.args
-        at = shape.names.index(name)
-        line = next(each.line for each in shape.records() if each.texts[at : at + 1] == [value])
+        index = shape.names.index(name)
+        line = next(
+            each.line for each in shape.records() if each.texts[index : index + 1] == [value]
+        )
         raise Malformed(
             f"line {line}: the point in {value} (column {name!r}) could be a decimal point or a "
             "thousands separator. Pass CSV(path, decimal='.') for the first, or decimal=',' for "
@@ -253,13 +260,13 @@ def _relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> s
         raise LoadRefused(f"{file.path} cannot be read as CSV: {error}") from error
 
 
-def _starts_plainly(shape: _Shape) -> bool:
+def _is_start_parsable(shape: _Shape) -> bool:
     """Return whether DuckDB will correctly parse the lines before the first row.
 
     DuckDB assumes that the first line break is the file's line ending. If that line break is inside
     a heading, or differs from the later ones, DuckDB finds no rows and reports no error.
     """
-    with _text(shape.path) as lines:
+    with _open_text(shape.path) as lines:
         start = list(islice(lines, shape.skip + 2))
     endings = {line[len(line.rstrip("\r\n")) :] for line in start} - {""}
     if len(endings) > 1 or any('"' in line or not line.strip() for line in start[: shape.skip]):
@@ -270,7 +277,7 @@ def _starts_plainly(shape: _Shape) -> bool:
         return False
 
 
-def _raw(shape: _Shape) -> str:
+def _read_csv_sql(shape: _Shape) -> str:
     columns = ", ".join(f"{literal(name)}: 'VARCHAR'" for name in shape.names)
     return (
         f"read_csv({literal(escape(str(shape.path)))}, columns = {{{columns}}}, "
@@ -280,7 +287,7 @@ def _raw(shape: _Shape) -> str:
     )
 
 
-def _rewritten(shape: _Shape, clean: Path) -> _Shape:
+def _rewrite_clean(shape: _Shape, clean: Path) -> _Shape:
     """Copy a file that DuckDB cannot read to `clean` as standard CSV, and return the copy's shape.
 
     Raises Malformed for a broken line. Mixed line endings and lines of spaces are accepted.
@@ -304,7 +311,7 @@ def _opener(path: Path) -> Any:
     return gzip.open if path.suffix.lower() == ".gz" else Path.open
 
 
-def _text(path: Path) -> Any:
+def _open_text(path: Path) -> Any:
     return _opener(path)(path, "rt", encoding="utf-8-sig", errors="surrogateescape", newline="")
 
 
@@ -315,8 +322,8 @@ def _as_utf8(file: CSV, folder: Path) -> Path:
         start = source.read(4)
         while path.suffix.lower() == ".gz" and source.read(1 << 20):
             pass  # This raises for a truncated archive, which DuckDB may take for a shorter file.
-    marked = next((name for mark, name in BYTE_ORDER_MARKS if start.startswith(mark)), "")
-    encoding = marked or file.encoding or "utf-8"
+    bom_encoding = next((name for mark, name in BYTE_ORDER_MARKS if start.startswith(mark)), "")
+    encoding = bom_encoding or file.encoding or "utf-8"
     if encoding.lower().replace("_", "-") in ("utf-8", "utf-8-sig", "utf8"):
         if b"\0" in start:
             raise Malformed(
@@ -347,7 +354,7 @@ def _as_utf8(file: CSV, folder: Path) -> Path:
 def _detect(file: CSV, path: Path) -> tuple[_Shape, str]:
     """Return the file's shape, and the sample of its first lines from which that was detected."""
     skip, delimiter = file.skip, file.delimiter
-    with _text(path) as source:
+    with _open_text(path) as source:
         for line in islice(source, skip, None):
             if excel := re.fullmatch(r'"?sep=(.)"?', line.rstrip("\r\n")):
                 delimiter = delimiter or excel[1]
@@ -363,7 +370,7 @@ def _detect(file: CSV, path: Path) -> tuple[_Shape, str]:
             )
         sample = line + source.read(SAMPLE_CHARACTERS) + source.readline()
     delimiter = delimiter or _delimiter(sample, skip + 1)
-    rows = _sampled(sample, delimiter, skip + 1)
+    rows = _sample_records(sample, delimiter, skip + 1)
     if not rows:  # The first record is malformed, which raises here.
         rows = [next(_Shape(path, delimiter, skip, False, ()).records())]
     if file.names:
@@ -379,21 +386,21 @@ def _detect(file: CSV, path: Path) -> tuple[_Shape, str]:
     return _Shape(path, delimiter, skip, True, names, optional), sample
 
 
-def _sampled(sample: str, delimiter: str, first_line: int) -> list[Record]:
+def _sample_records(sample: str, delimiter: str, first_line: int) -> list[Record]:
     """Return the records before the first fault. A fault is reported when the file is read."""
-    found: list[Record] = []
+    parsed: list[Record] = []
     try:
         lines = io.StringIO(sample, newline="")
         for record in islice(records(lines, delimiter, first_line), SAMPLE_RECORDS):
-            found.append(record)
+            parsed.append(record)
     except Malformed:
         pass
-    return found
+    return parsed
 
 
 def _delimiter(sample: str, first_line: int) -> str:
     """Choose the delimiter that splits the first line, and the most other lines in the same way."""
-    sampled = {each: _sampled(sample, each, first_line) for each in DELIMITERS}
+    sampled = {each: _sample_records(sample, each, first_line) for each in DELIMITERS}
     scores = {
         delimiter: sum(len(row.cells) == len(rows[0].cells) for row in rows)
         for delimiter, rows in sampled.items()
@@ -420,29 +427,29 @@ def _delimiter(sample: str, first_line: int) -> str:
 
 def _header(rows: Sequence[Record]) -> list[str]:
     line, headings = rows[0].line, rows[0].texts
-    below = [row.texts for row in rows[1:] if len(row.cells) == len(headings)]
-    is_title = headings[1:] == [""] and any(row[1] for row in below)
+    data_rows = [row.texts for row in rows[1:] if len(row.cells) == len(headings)]
+    is_title = headings[1:] == [""] and any(row[1] for row in data_rows)
     if headings.count("") > 1 or is_title:
         raise Malformed(
             f"line {line}: some columns have no name. If this line is a title, pass CSV(path, "
             f"skip={line}). Otherwise pass names=[...] as well"
         )
-    if value := _value_in_header(headings, below):
+    if value := _value_in_header(headings, data_rows):
         raise Malformed(
             f"line {line}: {value!r} looks like a value, not like the name of a column. If the "
             f"file has no header, pass CSV(path, names=[...]). If this is the header, add "
             f"skip={line} to that"
         )
-    names = [name or f"column{at}" for at, name in enumerate(headings, 1)]
+    names = [name or f"column{number}" for number, name in enumerate(headings, 1)]
     _check_distinct(names, line)
     return names
 
 
-def _value_in_header(headings: Sequence[str], below: Sequence[Sequence[str]]) -> str:
+def _value_in_header(headings: Sequence[str], data_rows: Sequence[Sequence[str]]) -> str:
     """Return a heading that suggests that the first line is a row, or "" if it is a header."""
     suspect = ""
-    for at, heading in enumerate(headings):
-        values = [row[at] for row in below if row[at]]
+    for index, heading in enumerate(headings):
+        values = [row[index] for row in data_rows if row[index]]
         if not _VALUE.fullmatch(heading):
             if heading and values and all(map(_VALUE.fullmatch, values)):
                 return ""  # A word above numbers or dates proves a header.
@@ -456,9 +463,9 @@ def _value_in_header(headings: Sequence[str], below: Sequence[Sequence[str]]) ->
 
 def _check_distinct(names: Sequence[str], line: int) -> None:
     lowered = [name.lower() for name in names]
-    if doubled := next((name for name in names if lowered.count(name.lower()) > 1), None):
+    if duplicate := next((name for name in names if lowered.count(name.lower()) > 1), None):
         raise Malformed(
-            f"line {line}: two columns are named {doubled!r}. Pass distinct names with CSV(path, "
+            f"line {line}: two columns are named {duplicate!r}. Pass distinct names with CSV(path, "
             "names=[...]), and skip the header with `skip`"
         )
 
@@ -497,7 +504,7 @@ def records(lines: Iterable[str], delimiter: str, first_line: int = 1) -> Iterat
     numbered = _numbered(lines, first_line)
     for number, line in numbered:
         if '"' in line:
-            cells = _with_quotes(number, line, numbered, delimiter)
+            cells = _parse_quoted_row(number, line, numbered, delimiter)
         else:
             cells = [cell or None for cell in line.rstrip("\r\n").split(delimiter)]
         if '"' in line or any(cell and cell.strip() for cell in cells):
@@ -516,45 +523,46 @@ def _numbered(lines: Iterable[str], first_line: int) -> Iterator[tuple[int, str]
         yield number, line
 
 
-def _with_quotes(
-    number: int, line: str, following: Iterator[tuple[int, str]], delimiter: str
+def _parse_quoted_row(
+    number: int, line: str, next_lines: Iterator[tuple[int, str]], delimiter: str
 ) -> list[str | None]:
     """Parse a row that contains quotes. Like DuckDB, this allows one space before a quoted value,
     and any spaces after it."""
     cells: list[str | None] = []
-    at = 0
+    position = 0
     while True:
-        if not line.startswith(('"', ' "') if delimiter != " " else '"', at):
-            end = line.find(delimiter, at)
+        if not line.startswith(('"', ' "') if delimiter != " " else '"', position):
+            end = line.find(delimiter, position)
             if end < 0:
-                return [*cells, line[at:].rstrip("\r\n") or None]
-            cells.append(line[at:end] or None)
-            at = end + len(delimiter)
+                return [*cells, line[position:].rstrip("\r\n") or None]
+            cells.append(line[position:end] or None)
+            position = end + len(delimiter)
             continue
-        opened, at, parts, size = number, line.index('"', at) + 1, [], 0
-        while (inside := _INSIDE_QUOTES.match(line, at)) and inside.end() == len(line):
+        opening_line, position, parts, size = number, line.index('"', position) + 1, [], 0
+        while (inside := _INSIDE_QUOTES.match(line, position)) and inside.end() == len(line):
             parts.append(inside[0])
             size += len(inside[0])
-            (number, line), at = next(following, (0, "")), 0
+            (number, line), position = next(next_lines, (0, "")), 0
             if not number or size > RECORD_MAX:
                 within = " within 2 MB" if number else ""
                 raise Malformed(
-                    f"line {opened}: a quote is never closed{within}. Close it, or write a literal "
+                    f"line {opening_line}: a quote is never closed{within}. Close it, or write a "
+                    "literal "
                     'quote as "" inside a quoted value'
                 )
         assert inside is not None  # The pattern also matches an empty text.
         cells.append("".join([*parts, inside[0]]).replace('""', '"'))
-        at = inside.end() + 1
-        while delimiter != " " and line.startswith(" ", at):
-            at += 1
-        if line.startswith(delimiter, at):
-            at += len(delimiter)
-        elif line[at : at + 1] in ("", "\r", "\n"):
+        position = inside.end() + 1
+        while delimiter != " " and line.startswith(" ", position):
+            position += 1
+        if line.startswith(delimiter, position):
+            position += len(delimiter)
+        elif line[position : position + 1] in ("", "\r", "\n"):
             return cells
         else:
             problem = "text follows a closing quote"
-            if number > opened:
+            if number > opening_line:
                 problem = f"a quote is never closed before the next quote on line {number}"
             raise Malformed(
-                f'line {opened}: {problem}. Write a literal quote as "" inside a quoted value'
+                f'line {opening_line}: {problem}. Write a literal quote as "" inside a quoted value'
             )

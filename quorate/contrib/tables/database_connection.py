@@ -51,8 +51,8 @@ def quoted_table(name: str) -> str:
 
 def own_name(table: str) -> str:
     """Return the table's name without schema and quotes."""
-    found: str = _PART.findall(table)[-1]
-    return found[1:-1].replace('""', '"')
+    last_part: str = _PART.findall(table)[-1]
+    return last_part[1:-1].replace('""', '"')
 
 
 def sibling_table(table: str, name: str) -> str:
@@ -225,20 +225,21 @@ class SQLiteStore(Store):
     def columns(self, relation: str) -> list[Column]:
         self.do(f"CREATE TEMP VIEW quorate_columns AS SELECT * FROM {relation} AS r")
         try:
-            found = self.ask("SELECT name, type FROM pragma_table_info('quorate_columns')")
+            view_columns = self.ask("SELECT name, type FROM pragma_table_info('quorate_columns')")
         finally:
             self.do("DROP VIEW temp.quorate_columns")
         declared: dict[str, str] = {}
         if not relation.startswith("(") and self.has_table(relation):
-            asked = f"SELECT name, type FROM pragma_table_xinfo({MARK})"
-            declared = {row[0]: row[1] for row in self.ask(asked, own_name(relation))}
+            query = f"SELECT name, type FROM pragma_table_xinfo({MARK})"
+            declared = {row[0]: row[1] for row in self.ask(query, own_name(relation))}
         # Since SQLite 3.41, a view also reports BLOB for a column without a declared type.
         types = [
-            declared.get(name, reported if reported != "BLOB" else "") for name, reported in found
+            declared.get(name, reported if reported != "BLOB" else "")
+            for name, reported in view_columns
         ]
         return [
             Column(name, self._kind(type_name), type_name)
-            for (name, _), type_name in zip(found, types, strict=True)
+            for (name, _), type_name in zip(view_columns, types, strict=True)
         ]
 
     @staticmethod
@@ -270,28 +271,30 @@ class SQLiteStore(Store):
     def dependents(self, table: str) -> list[str]:
         """Describe the triggers that run when rows are deleted. Foreign keys have no effect,
         because this connection does not enable them."""
-        asked = (
+        query = (
             "SELECT name, sql FROM sqlite_master "
             f"WHERE type = 'trigger' AND lower(tbl_name) = lower({MARK})"
         )
         return [
             f"the trigger {name} runs for each deleted row"
-            for name, sql in self.ask(asked, own_name(table))
+            for name, sql in self.ask(query, own_name(table))
             if re.search(r"\bDELETE\s+ON\b", sql, re.IGNORECASE)
         ]
 
     def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
         if column.kind.name in ("double", "single"):
             reason = "SQLite would store NaN as NULL"
-            return {at: reason for at, value in enumerate(values) if value and math.isnan(value)}
+            return {
+                index: reason for index, value in enumerate(values) if value and math.isnan(value)
+            }
         if column.kind.name == "decimal" and 0 < column.kind.digits <= FLOAT_DIGITS:
             return {}
         is_numeric = self._affinity(column.type) in ("numeric", "real")
         if not is_numeric or column.kind.name not in ("decimal", "text", "json"):
             return {}
         return {
-            at: f"SQLite would change {value!r:.200} in a column of type {column.type}"
-            for at, value in enumerate(values)
+            index: f"SQLite would change {value!r:.200} in a column of type {column.type}"
+            for index, value in enumerate(values)
             if isinstance(value, str | Decimal) and not self._survives_as_number(value)
         }
 
@@ -308,8 +311,8 @@ class SQLiteStore(Store):
         return is_short and abs(value) < 2**53 and Decimal(repr(float(value))) == value
 
     def has_table(self, table: str) -> bool:
-        asked = f"SELECT 1 FROM sqlite_master WHERE type = 'table' AND lower(name) = lower({MARK})"
-        return bool(self.ask(asked, own_name(table)))
+        query = f"SELECT 1 FROM sqlite_master WHERE type = 'table' AND lower(name) = lower({MARK})"
+        return bool(self.ask(query, own_name(table)))
 
     def has_null(self, relation: str, name: str) -> bool:
         """Return whether the column contains NULL. NULL sorts first, so an index answers this
@@ -323,12 +326,14 @@ class SQLiteStore(Store):
         return not any("TEMP B-TREE" in step[3] for step in plan)
 
     def insert(self, table: str, columns: Sequence[Column], rows: Sequence[Row]) -> None:
-        marks = ", ".join("?" * len(columns))
+        placeholders = ", ".join("?" * len(columns))
         names = listed([column.name for column in columns])
-        texts = [at for at, column in enumerate(columns) if column.kind.name in self.AS_TEXT]
+        text_indexes = [
+            index for index, column in enumerate(columns) if column.kind.name in self.AS_TEXT
+        ]
         self.connection.executemany(
-            f"INSERT INTO {table} ({names}) VALUES ({marks})",
-            map(_with_texts(texts), rows) if texts else rows,
+            f"INSERT INTO {table} ({names}) VALUES ({placeholders})",
+            map(_text_converter(text_indexes), rows) if text_indexes else rows,
         )
 
     def stream(self, statement: str, values: Sequence[Any], size: int) -> Iterator[list[Row]]:
@@ -341,12 +346,12 @@ class SQLiteStore(Store):
         yield from super().stream(statement, values, size)
 
 
-def _with_texts(places: Sequence[int]) -> Any:
+def _text_converter(indexes: Sequence[int]) -> Any:
     def change(row: Row) -> list[Any]:
         values = list(row)
-        for at in places:
-            if values[at] is not None:
-                values[at] = as_text(values[at])  # ISO 8601 for dates and times
+        for index in indexes:
+            if values[index] is not None:
+                values[index] = as_text(values[index])  # ISO 8601 for dates and times
         return values
 
     return change
@@ -386,8 +391,8 @@ class DuckDBStore(Store):
         self._appenders: dict[Any, Any] = {}
 
     def do(self, statement: str, *values: Any) -> int:
-        found = self._run(statement, values).fetchall()
-        return found[0][0] if found and isinstance(found[0][0], int) else 0
+        rows = self._run(statement, values).fetchall()
+        return rows[0][0] if rows and isinstance(rows[0][0], int) else 0
 
     def type_of(self, kind: Kind) -> str:
         if kind.name == "decimal":
@@ -413,8 +418,8 @@ class DuckDBStore(Store):
     def columns(self, relation: str) -> list[Column]:
         """Return the table's columns. DESCRIBE gives canonical names, also for types that the user
         has defined."""
-        found = self.ask(f"DESCRIBE SELECT * FROM {relation} AS r")
-        return [Column(row[0], self._kind(row[1]), row[1]) for row in found]
+        rows = self.ask(f"DESCRIBE SELECT * FROM {relation} AS r")
+        return [Column(row[0], self._kind(row[1]), row[1]) for row in rows]
 
     def _kind(self, type_name: str) -> Kind:
         if self.NESTED.fullmatch(type_name):
@@ -424,8 +429,8 @@ class DuckDBStore(Store):
     def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
         if column.kind.name == "decimal":
             return {
-                at: f"{column.type} cannot hold {value}"
-                for at, value in enumerate(values)
+                index: f"{column.type} cannot hold {value}"
+                for index, value in enumerate(values)
                 if isinstance(value, Decimal) and not value.is_finite()
             }
         if column.kind.name != "nested":
@@ -436,8 +441,8 @@ class DuckDBStore(Store):
             list(values),
         )
         return {
-            at: f"{column.type} cannot hold {value:.200} exactly"
-            for at, (value, (result,)) in enumerate(zip(values, stored, strict=True))
+            index: f"{column.type} cannot hold {value:.200} exactly"
+            for index, (value, (result,)) in enumerate(zip(values, stored, strict=True))
             if _comparable(value) != _comparable(result)
         }
 
@@ -462,8 +467,8 @@ class DuckDBStore(Store):
 
     def insert(self, table: str, columns: Sequence[Column], rows: Sequence[Row]) -> None:
         types = {
-            column.name: self._sent_as(column, (row[at] for row in rows))
-            for at, column in enumerate(columns)
+            column.name: self._sent_as(column, (row[index] for row in rows))
+            for index, column in enumerate(columns)
         }
         names = listed([*types])
         values = ", ".join(
@@ -471,9 +476,9 @@ class DuckDBStore(Store):
             for column in columns
         )
         statement = f"INSERT INTO {table} ({names}) SELECT {values} FROM appender_data"
-        appender = self._appenders.get(place := (statement, *types.values()))
+        appender = self._appenders.get(cache_key := (statement, *types.values()))
         if appender is None:
-            appender = self._appenders[place] = self.connection.query_appender(statement, types)
+            appender = self._appenders[cache_key] = self.connection.query_appender(statement, types)
         try:
             appender.append_rows(rows)
             appender.flush()
@@ -563,9 +568,9 @@ class PostgreSQLStore(Store):
         return result
 
     def ask(self, statement: str, *values: Any) -> list[Row]:
-        found = self._run(statement, values)
+        cursor = self._run(statement, values)
         with self._decoding():
-            return list(found.fetchall())
+            return list(cursor.fetchall())
 
     @contextmanager
     def _decoding(self) -> Iterator[None]:
@@ -593,8 +598,8 @@ class PostgreSQLStore(Store):
         return super().marked(statement.replace("%", "%%"))
 
     def columns(self, relation: str) -> list[Column]:
-        found = self._run(f"SELECT * FROM {relation} AS r LIMIT 0", ()).pgresult
-        names = [found.fname(at).decode() for at in range(found.nfields)]
+        result = self._run(f"SELECT * FROM {relation} AS r LIMIT 0", ()).pgresult
+        names = [result.fname(index).decode() for index in range(result.nfields)]
         # The server reports the base type for a domain. For an array, `e` is the element's type.
         types = self.ask(
             "SELECT format_type(c.type, c.modifier), t.oid <> e.oid, "
@@ -604,8 +609,8 @@ class PostgreSQLStore(Store):
             "JOIN pg_type e ON e.oid = "
             "coalesce((SELECT oid FROM pg_type WHERE oid = t.typelem AND typarray = t.oid), t.oid) "
             "ORDER BY place",
-            [found.ftype(at) for at in range(found.nfields)],
-            [found.fmod(at) for at in range(found.nfields)],
+            [result.ftype(index) for index in range(result.nfields)],
+            [result.fmod(index) for index in range(result.nfields)],
         )
         columns = []
         for name, (type_name, is_array, built_in, declared) in zip(names, types, strict=True):
@@ -635,32 +640,34 @@ class PostgreSQLStore(Store):
         wider = next((to for like, to in self.WIDER if re.fullmatch(like, column.type)), "")
         if column.kind.name != "other" or not wider:
             return {}
-        asked = f"SELECT v::{column.type}::{wider} <> v::{wider} FROM unnest({MARK}::text[]) AS v"
+        query = f"SELECT v::{column.type}::{wider} <> v::{wider} FROM unnest({MARK}::text[]) AS v"
         try:
-            changed = self.ask(asked, list(values))
+            changed = self.ask(query, list(values))
         except self.row_errors:  # The insert will judge a value that cannot be compared.
             if len(values) == 1:
                 return {}
             changed = [[self.refusals(column, [value])] for value in values]
         reason = f"would be changed by a column of type {column.type}"
-        return {at: f"{values[at]!r:.200} {reason}" for at, row in enumerate(changed) if row[0]}
+        return {
+            index: f"{values[index]!r:.200} {reason}" for index, row in enumerate(changed) if row[0]
+        }
 
     def stored_name(self, name: str) -> str:
         return name.encode()[: self.NAME_BYTES].decode(errors="ignore")
 
     def generated_columns(self, table: str) -> dict[str, str]:
-        found = self.ask(
+        rows = self.ask(
             "SELECT attname, CASE attidentity WHEN 'a' THEN 'identity' ELSE 'computed' END "
             f"FROM pg_attribute WHERE attrelid = to_regclass({MARK}) AND NOT attisdropped "
             "AND (attidentity = 'a' OR attgenerated <> '')",
             table,
         )
-        return {row[0]: row[1] for row in found}
+        return {row[0]: row[1] for row in rows}
 
     def dependents(self, table: str) -> list[str]:
         """Describe what else is affected when the table's rows are deleted. The partitions of a
         table count as part of it."""
-        found = self.ask(
+        rows = self.ask(
             f"""
             WITH target AS (SELECT to_regclass({MARK})::oid AS id),
             own AS (SELECT id FROM target UNION SELECT relid FROM target, pg_partition_tree(id))
@@ -682,7 +689,7 @@ class PostgreSQLStore(Store):
             """,
             table,
         )
-        return [row[0] for row in found]
+        return [row[0] for row in rows]
 
     def count(self, relation: str) -> int:
         """Return the planner's estimate, because counting a large table takes minutes."""

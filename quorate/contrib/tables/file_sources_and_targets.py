@@ -38,7 +38,7 @@ def source_file(source: str | CSV, wanted: WantedKind) -> Iterator[tuple[Store, 
     file = source if isinstance(source, CSV) else CSV(source)
     with OwnFolder("quorate-load-") as folder:
         if "://" in file.path:
-            file = file._replace(path=_fetched(file.path, folder))
+            file = file._replace(path=_download(file.path, folder))
         store = open_memory()
         try:
             if file.path.lower().endswith(".parquet"):
@@ -70,7 +70,7 @@ def _fsspec() -> Any:
     return import_module("fsspec")
 
 
-def _fetched(address: str, folder: Path) -> str:
+def _download(address: str, folder: Path) -> str:
     fsspec = _fsspec()
     path = folder / Path(address.partition("?")[0]).name
     with fsspec.open(address, "rb") as source, path.open("wb") as target:
@@ -94,13 +94,13 @@ class TargetFile:
         if self._is_remote:
             _fsspec()  # Fail before the load, not after it.
             self._path = Path(address.partition("?")[0].rpartition("/")[2])
-            self._own = OwnFolder("quorate-load-")
+            self._temp_folder = OwnFolder("quorate-load-")
         else:
             self._path = Path(address)
             if not self._path.parent.is_dir():
                 raise LoadRefused(f"Cannot write {address}, because its folder does not exist.")
-            self._own = OwnFolder(f".{self._path.name}.", ".loading", self._path.parent)
-        self._folder = self._own.path
+            self._temp_folder = OwnFolder(f".{self._path.name}.", ".loading", self._path.parent)
+        self._folder = self._temp_folder.path
         self.is_csv = not self._path.name.lower().removesuffix(".gz").endswith(".parquet")
         connection = duckdb().connect(str(self._folder / "rows.duckdb"))
         self._store = _CSVStore(connection) if self.is_csv else DuckDBStore(connection)
@@ -140,9 +140,9 @@ class TargetFile:
         if not self._is_remote:
             self._path.with_name(name).unlink(missing_ok=True)
             return
-        files, target = _fsspec().url_to_fs(self._address)
+        filesystem, target = _fsspec().url_to_fs(self._address)
         with suppress(FileNotFoundError, PermissionError):  # The load may only be able to write.
-            files.rm_file(target.rpartition("/")[0] + "/" + name)
+            filesystem.rm_file(target.rpartition("/")[0] + "/" + name)
 
     def _export(self, store: Store, relation: str) -> int:
         columns = ", ".join(
@@ -154,22 +154,22 @@ class TargetFile:
         except store.row_errors as error:
             raise LoadRefused(f"The target file {self._path} was not written: {error}") from error
 
-    def _write(self, store: Store, query: str, more: str = "") -> int:
+    def _write(self, store: Store, query: str, suffix: str = "") -> int:
         """Write a file durably, and return the number of rows."""
-        name = self._path.name + more
+        name = self._path.name + suffix
         ending = name.lower().removesuffix(".gz")
-        how = ["FORMAT csv", "HEADER true"]
+        options = ["FORMAT csv", "HEADER true"]
         if ending.endswith(".parquet"):
-            how = ["FORMAT parquet", "COMPRESSION zstd"]
+            options = ["FORMAT parquet", "COMPRESSION zstd"]
         elif ending.endswith(".tsv"):
-            how.append("DELIMITER '\t'")
+            options.append("DELIMITER '\t'")
         if name.lower().endswith(".gz"):
-            how.append("COMPRESSION gzip")
+            options.append("COMPRESSION gzip")
         part = self._folder / "part"
-        count = store.do(f"COPY ({query}) TO {literal(str(part))} ({', '.join(how)})")
+        count = store.do(f"COPY ({query}) TO {literal(str(part))} ({', '.join(options)})")
         if self._is_remote:
-            files, target = _fsspec().url_to_fs(self._address)
-            put_file(files, part, target.rpartition("/")[0] + "/" + name)
+            filesystem, target = _fsspec().url_to_fs(self._address)
+            put_file(filesystem, part, target.rpartition("/")[0] + "/" + name)
         else:
             with part.open("rb") as file:
                 os.fsync(file.fileno())
@@ -179,7 +179,7 @@ class TargetFile:
 
     def close(self) -> None:
         self._store.close()
-        self._own.close()
+        self._temp_folder.close()
 
 
 def _for_parquet(name: str, type_name: str) -> str:

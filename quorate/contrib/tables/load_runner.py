@@ -47,17 +47,17 @@ class Load:
         self._stop = STOP.get(threading.Event())
         self._began_at = time.monotonic()
         self._read = self._written = self._rejected = 0
-        self._place: tuple[Any, ...] = ()
-        self._first: Any = None
-        self._last: Any = None
+        self._cursor: tuple[Any, ...] = ()
+        self._first_value: Any = None
+        self._last_value: Any = None
         self._total = 0
-        self._reason = ""  # why the first row was rejected
+        self._first_rejection = ""  # why the first row was rejected
 
     def begin(self, source: str) -> Progress:
         """Take over the target and read the cursor of the previous load."""
         progress = self._target.take_over(source, self._order.by)
         if progress.cursor:
-            self._place = incremental_cursors.decode(progress.cursor)
+            self._cursor = incremental_cursors.decode(progress.cursor)
             self._log(f"Resuming after {self._format_position()}")
         return progress
 
@@ -67,13 +67,13 @@ class Load:
         missing = 0
         for locator in dict.fromkeys(filter(None, locators)):
             self._stop_if_asked()
-            found = self._reader.located(locator)
-            if not found:
+            source_rows = self._reader.located(locator)
+            if not source_rows:
                 missing += locators.count(locator)
                 continue
-            batch = rows.prepare(found)
-            self._target.rewrite(batch, locator, self._locate(found))
-            self._count(found, batch)
+            batch = rows.prepare(source_rows)
+            self._target.rewrite(batch, locator, self._locate(source_rows))
+            self._count(source_rows, batch)
         if missing:
             self._warn(
                 f"{missing:,} rejected rows were not retried, because they are no longer in the "
@@ -87,76 +87,80 @@ class Load:
 
     def run(self, rows: Rows, progress: Progress, size: int, rejected_max: int) -> None:
         """Load all rows after the cursor, in batches of `size` rows."""
-        checks, start = None, self._place
+        checks, start = None, self._cursor
         if self._order.by:
             checks = CursorChecks(self._reader, self._order, self._warn)
-            start, self._last = checks.start(self._place), checks.last
+            start, self._last_value = checks.start(self._cursor), checks.last
             if not start:
-                self._place, progress = (), progress._replace(cursor="")
+                self._cursor, progress = (), progress._replace(cursor="")
         elif self._job is not None:
             self._total = self._reader.count()
-        earlier = progress.rejected  # An interrupted attempt rejected these and did not report it.
-        for found in self._reader.batches(start, size):
+        earlier_rejected = (
+            progress.rejected
+        )  # An interrupted attempt rejected these and did not report it.
+        for source_rows in self._reader.batches(start, size):
             self._stop_if_asked()
-            if checks and (place := checks.advanced(found)):
-                self._place = place
-                self._first = place[0] if self._first is None else self._first
-                progress = progress._replace(cursor=incremental_cursors.encode(place))
-            batch = rows.prepare(found)
-            progress = self._target.write(batch, progress, rejected_max, self._locate(found))
-            self._count(found, batch)
+            if checks and (cursor := checks.advanced(source_rows)):
+                self._cursor = cursor
+                self._first_value = cursor[0] if self._first_value is None else self._first_value
+                progress = progress._replace(cursor=incremental_cursors.encode(cursor))
+            batch = rows.prepare(source_rows)
+            progress = self._target.write(batch, progress, rejected_max, self._locate(source_rows))
+            self._count(source_rows, batch)
             self._report_progress()
         rows.finish()
         if self._rejected and not self._written and not self._order.by:
             raise LoadRefused(
                 f"All {self._rejected:,} rows were rejected, so {self._target.label} was not "
-                f"replaced. The first reason was: {self._reason}"
+                f"replaced. The first reason was: {self._first_rejection}"
             )
-        self._report_end(earlier)
+        self._report_end(earlier_rejected)
         if progress.rejected:  # The next load counts towards rejected_max from zero.
-            nothing = Batch([], [], [])
-            self._target.write(nothing, progress._replace(rejected=0), 0, self._locate([]))
+            empty_batch = Batch([], [], [])
+            self._target.write(empty_batch, progress._replace(rejected=0), 0, self._locate([]))
 
     def count(self, rows: int) -> None:
         """Record rows that a single statement has loaded."""
         self._read = self._written = rows
         self._report_end(0)
 
-    def _locate(self, found: Sequence[Row]) -> Locate:
+    def _locate(self, source_rows: Sequence[Row]) -> Locate:
         def locate(origin: int | None) -> str | None:
             if origin is not None:
-                return self._reader.locator([found[origin]])
+                return self._reader.locator([source_rows[origin]])
             # Only a key makes it safe to read the whole batch again.
-            return self._reader.locator(found) if self._order.key else None
+            return self._reader.locator(source_rows) if self._order.key else None
 
         return locate
 
-    def _count(self, found: Sequence[Row], batch: Batch) -> None:
-        self._read += len(found)
+    def _count(self, source_rows: Sequence[Row], batch: Batch) -> None:
+        self._read += len(source_rows)
         self._written += len(batch.rows)
         self._rejected += len(batch.rejects)
-        if batch.rejects and not self._reason:
+        if batch.rejects and not self._first_rejection:
             reason = batch.rejects[0].reason
             # Escape lone surrogates, because the reason is logged.
-            self._reason = reason.encode(errors="backslashreplace").decode()
+            self._first_rejection = reason.encode(errors="backslashreplace").decode()
 
-    def _report_end(self, earlier: int) -> None:
+    def _report_end(self, earlier_rejected: int) -> None:
         self._log(
             f"{self._read:,} rows read, {self._written:,} written, {self._rejected:,} rejected"
         )
-        if count := self._rejected + earlier:
-            again = "with retry_rejected=True" if self._order.by else "again"
-            reason = f" The first reason was: {self._reason}" if self._reason else ""
+        if count := self._rejected + earlier_rejected:
+            retry_hint = "with retry_rejected=True" if self._order.by else "again"
+            reason = (
+                f" The first reason was: {self._first_rejection}" if self._first_rejection else ""
+            )
             self._warn(
                 f"{count:,} {'row was' if count == 1 else 'rows were'} rejected and not loaded "
                 f"into {self._target.label}. See {self._target.rejects_label}, fix the cause, and "
-                f"run the load {again}.{reason}"
+                f"run the load {retry_hint}.{reason}"
             )
 
     def loaded(self) -> Loaded:
-        place = dict(zip(self._order.by, self._place, strict=False))
+        cursor = dict(zip(self._order.by, self._cursor, strict=False))
         seconds = round(time.monotonic() - self._began_at, 3)
-        return Loaded(self._read, self._written, self._rejected, place, seconds)
+        return Loaded(self._read, self._written, self._rejected, cursor, seconds)
 
     def _stop_if_asked(self) -> None:
         if (self._job is not None and self._job.cancelled) or self._stop.is_set():
@@ -166,7 +170,7 @@ class Load:
 
     def _format_position(self) -> str:
         return ", ".join(
-            f"{name} {value}" for name, value in zip(self._order.by, self._place, strict=False)
+            f"{name} {value}" for name, value in zip(self._order.by, self._cursor, strict=False)
         )
 
     def _log(self, text: str) -> None:
@@ -184,12 +188,12 @@ class Load:
             return
         seconds = time.monotonic() - self._began_at
         if self._order.by:
-            done = (
-                incremental_cursors.share(self._first, self._place[0], self._last)
-                if self._place
+            fraction = (
+                incremental_cursors.share(self._first_value, self._cursor[0], self._last_value)
+                if self._cursor
                 else None
             )
         else:
-            done = self._read / max(self._total, self._read)
+            fraction = self._read / max(self._total, self._read)
         speed = self._read / max(seconds, 0.001)
-        self._job.progress(done, f"{self._read:,} rows, {speed:,.0f} rows/s")
+        self._job.progress(fraction, f"{self._read:,} rows, {speed:,.0f} rows/s")

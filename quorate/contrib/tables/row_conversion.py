@@ -61,7 +61,7 @@ class Rows:
         self._transform, self._transform_batch = transform, transform_batch
         self._kinds, self._key = kinds, key
         self._columns: list[Column] = []  # as the source or the transform provides them
-        self._fitting: list[Column] = []  # the same columns as the target has them
+        self._target_columns: list[Column] = []  # the same columns as the target has them
         self._unchecked: list[frozenset[type]] = []
 
     def prepare(self, rows: list[Row]) -> Batch:
@@ -70,19 +70,21 @@ class Rows:
         origins: list[int | None] = [*range(len(rows))]
         if self._transform or self._transform_batch:
             names = [column.name for column in self._source]
-            given = [dict(zip(names, row, strict=True)) for row in rows]
-            made, origins = self._transformed(given, rejects)
+            source_dicts = [dict(zip(names, row, strict=True)) for row in rows]
+            transformed, origins = self._transformed(source_dicts, rejects)
             # New columns are added in the order in which they first appear.
-            found = [*dict.fromkeys(name for row in made for name in row)]
-            self._learn(found, lambda name: (row.get(name) for row in made))
+            output_names = [*dict.fromkeys(name for row in transformed for name in row)]
+            self._register_columns(
+                output_names, lambda name: (row.get(name) for row in transformed)
+            )
             columns = [column.name for column in self._columns]
-            rows = [tuple(map(row.get, columns)) for row in made]
+            rows = [tuple(map(row.get, columns)) for row in transformed]
         elif rows:
             self._require_known()
-            places = {column.name: at for at, column in enumerate(self._source)}
-            self._learn([*places], lambda name: (row[places[name]] for row in rows))
+            indexes = {column.name: index for index, column in enumerate(self._source)}
+            self._register_columns([*indexes], lambda name: (row[indexes[name]] for row in rows))
         batch = Batch(rows, origins, rejects)
-        return self._fitted(batch) if rows else batch
+        return self._convert_batch(batch) if rows else batch
 
     def finish(self) -> None:
         """Create the target table if the source had no rows.
@@ -90,7 +92,7 @@ class Rows:
         With a transform, the columns are unknown, so no table is created.
         """
         if not self._columns and not (self._transform or self._transform_batch):
-            self._learn([column.name for column in self._source], lambda name: ())
+            self._register_columns([column.name for column in self._source], lambda name: ())
 
     def _transformed(
         self, rows: list[RowDict], rejects: list[Reject]
@@ -100,24 +102,24 @@ class Rows:
             rows = [dict(row) for row in self._transform_batch(rows)]
         if not self._transform:
             return [*rows], [None] * len(rows)
-        made: list[Mapping[str, Any]] = []
+        transformed: list[Mapping[str, Any]] = []
         origins: list[int | None] = []
-        for at, row in enumerate(rows):
-            before, origin = dict(row), None if self._transform_batch else at
+        for index, row in enumerate(rows):
+            original, origin = dict(row), None if self._transform_batch else index
             try:
                 result = self._transform(row)
                 if isinstance(result, Mapping):
-                    made.append(result)
+                    transformed.append(result)
                     origins.append(origin)
                 elif result is not None:
-                    parts = self._distinct([dict(each) for each in result])
-                    made += parts
+                    parts = self._require_distinct_keys([dict(each) for each in result])
+                    transformed += parts
                     # Without a key, retrying one part would write the other parts twice.
                     origins += [origin if self._key or len(parts) == 1 else None] * len(parts)
             except FAULTS as error:
-                text = as_json(before, before.values())
+                text = as_json(original, original.values())
                 rejects.append(Reject(text, f"{type(error).__name__}: {error}", origin))
-        return made, origins
+        return transformed, origins
 
     def _require_known(self) -> None:
         names = [column.name for column in self._source]
@@ -127,7 +129,7 @@ class Rows:
                 f"are {', '.join(names)}."
             )
 
-    def _distinct(self, parts: list[RowDict]) -> list[RowDict]:
+    def _require_distinct_keys(self, parts: list[RowDict]) -> list[RowDict]:
         """Return the rows that a transform made from one source row.
 
         Raises LoadRefused if two rows have the same key, because they would overwrite each other.
@@ -140,7 +142,9 @@ class Rows:
             )
         return parts
 
-    def _learn(self, names: Sequence[str], values_of: Callable[[str], Iterable[Any]]) -> None:
+    def _register_columns(
+        self, names: Sequence[str], values_of: Callable[[str], Iterable[Any]]
+    ) -> None:
         """Determine the kinds of new columns. A new column takes its kind from `types`, from the
         source, or else from its values."""
         known = {column.name for column in self._columns}
@@ -160,59 +164,65 @@ class Rows:
             if kind.name == "decimal" and not kind.digits:
                 kind = self._store.kind_for_decimals(list(values_of(name)))
             self._columns.append(source._replace(kind=kind))
-        self._fitting = self._fit(self._columns)
-        is_same = not (self._transform or self._transform_batch)
+        self._target_columns = self._fit(self._columns)
+        is_untransformed = not (self._transform or self._transform_batch)
         self._unchecked = [
-            unchecked_types(fitting.kind, sources[column.name].kind if is_same else Kind(""))
-            for fitting, column in zip(self._fitting, self._columns, strict=True)
+            unchecked_types(
+                target_column.kind, sources[column.name].kind if is_untransformed else Kind("")
+            )
+            for target_column, column in zip(self._target_columns, self._columns, strict=True)
         ]
 
-    def _fitted(self, batch: Batch) -> Batch:
+    def _convert_batch(self, batch: Batch) -> Batch:
         """Convert a batch's values to the kinds of their columns. This runs for every value of a
         load, so it checks whole columns where it can."""
         columns: list[Sequence[Any]] = list(zip(*batch.rows, strict=True))
         refused: dict[int, str] = {}
         is_changed = False
-        for at, values in enumerate(columns):
-            columns[at] = self._fitted_column(at, values, refused)
-            is_changed = is_changed or columns[at] is not values
+        for index, values in enumerate(columns):
+            columns[index] = self._convert_column(index, values, refused)
+            is_changed = is_changed or columns[index] is not values
         rows: list[Row] = list(zip(*columns, strict=True)) if is_changed else batch.rows
         if not refused:
             return batch._replace(rows=rows)
         names = [column.name for column in self._columns]
-        for place, reason in sorted(refused.items()):
-            text = as_json(names, batch.rows[place])
-            batch.rejects.append(Reject(text, reason, batch.origins[place]))
-        kept = [place for place in range(len(rows)) if place not in refused]
-        return Batch([rows[at] for at in kept], [batch.origins[at] for at in kept], batch.rejects)
+        for row_index, reason in sorted(refused.items()):
+            text = as_json(names, batch.rows[row_index])
+            batch.rejects.append(Reject(text, reason, batch.origins[row_index]))
+        accepted = [row_index for row_index in range(len(rows)) if row_index not in refused]
+        return Batch(
+            [rows[index] for index in accepted],
+            [batch.origins[index] for index in accepted],
+            batch.rejects,
+        )
 
-    def _fitted_column(
-        self, at: int, values: Sequence[Any], refused: dict[int, str]
+    def _convert_column(
+        self, column_index: int, values: Sequence[Any], refused: dict[int, str]
     ) -> Sequence[Any]:
-        name, column = self._columns[at].name, self._fitting[at]
+        name, column = self._columns[column_index].name, self._target_columns[column_index]
         requested = self._kinds.get(name)
         if requested and requested.name != "text" and column.kind.name == "text":
             # SQLite stores several types as text. The values must still be of the requested type.
-            values = _converted(column._replace(kind=requested), values, refused)
+            values = _convert_each(column._replace(kind=requested), values, refused)
         types = set(map(type, values))
-        if not types <= self._unchecked[at]:
-            found = converted_column(values, types, column.kind)
-            values = found or _converted(column, values, refused)
-        for place, reason in self._store.refusals(column, values).items():
-            refused.setdefault(place, f"{name}: {reason}")
+        if not types <= self._unchecked[column_index]:
+            fast_result = converted_column(values, types, column.kind)
+            values = fast_result or _convert_each(column, values, refused)
+        for row_index, reason in self._store.refusals(column, values).items():
+            refused.setdefault(row_index, f"{name}: {reason}")
         if name in self._key and None in values:
-            for place, value in enumerate(values):
+            for row_index, value in enumerate(values):
                 if value is None:
-                    refused.setdefault(place, f"{name}: a key cannot be NULL")
+                    refused.setdefault(row_index, f"{name}: a key cannot be NULL")
         return values
 
 
-def _converted(column: Column, values: Sequence[Any], refused: dict[int, str]) -> list[Any]:
-    found = []
-    for place, value in enumerate(values):
+def _convert_each(column: Column, values: Sequence[Any], refused: dict[int, str]) -> list[Any]:
+    results = []
+    for row_index, value in enumerate(values):
         try:
-            found.append(converted(value, column.kind))
+            results.append(converted(value, column.kind))
         except ValueError as error:
-            refused.setdefault(place, f"{column.name}: {error}")
-            found.append(None)
-    return found
+            refused.setdefault(row_index, f"{column.name}: {error}")
+            results.append(None)
+    return results

@@ -42,31 +42,32 @@ class Reader:
                 raise LoadRefused(
                     f"The source has no column {name!r}. Its columns are {', '.join(names)}."
                 )
-        doubled = sorted({name for name in names if names.count(name) > 1})
-        if doubled:
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        if duplicates:
             raise LoadRefused(
-                f"The source has two columns named {doubled[0]!r}. Rename one of them with AS."
+                f"The source has two columns named {duplicates[0]!r}. Rename one of them with AS."
             )
         # The key may include columns that only the transform creates.
         self._key = [name for name in order.key if name in names] if order.by else []
-        self._sorted = list(dict.fromkeys([*order.by, *self._key]))
-        self._places = [names.index(name) for name in self._sorted]
-        read = [
+        self._sort_columns = list(dict.fromkeys([*order.by, *self._key]))
+        self._sort_indexes = [names.index(name) for name in self._sort_columns]
+        read_columns = [
             column._replace(kind=Kind("verbatim"))
             if column.kind.name in _VERBATIM and keeps_type(column)
             else column
             for column in declared
         ]
         expressions = ", ".join(
-            f"{store.readable(column)} AS {quoted(column.name)}" for column in read
+            f"{store.readable(column)} AS {quoted(column.name)}" for column in read_columns
         )
         # Conditions and ORDER BY name the columns of `r`, not the expressions that read them.
         self.select = f"SELECT {expressions} FROM {relation} AS r"
         # For DuckDB to copy rows by itself, without converting them to Python values.
         self.select_all = f"SELECT * FROM {relation} AS r"
-        self.needs_json = any(column.kind.name == "nested" for column in read)
+        self.needs_json = any(column.kind.name == "nested" for column in read_columns)
         self.columns = [
-            column._replace(kind=_PORTABLE.get(column.kind.name, column.kind)) for column in read
+            column._replace(kind=_PORTABLE.get(column.kind.name, column.kind))
+            for column in read_columns
         ]
 
     def kind(self, name: str) -> str:
@@ -78,31 +79,31 @@ class Reader:
 
     def extreme(self, name: str, direction: str) -> Any:
         """Return the first value of a column in "ASC" or "DESC" order, or None without rows."""
-        found = self._store.ask(
+        rows = self._store.ask(
             f"SELECT {self._store.readable(self._declared[name])} FROM {self._relation} AS r "
             f"ORDER BY r.{quoted(name)} {direction} LIMIT 1"
         )
-        return found[0][0] if found else None
+        return rows[0][0] if rows else None
 
     def format_examples(self, name: str, since: str) -> list[str]:
         """Return one example of each timestamp format in a text column, from the value
         `since` on.
         """
         column = quoted(name)
-        found = self._store.ask(
+        rows = self._store.ask(
             f"SELECT min({column}) FROM {self._relation} AS r WHERE {column} >= {MARK} GROUP BY "
             f"substr({column}, 11, 1), ltrim(substr({column}, 12), '0123456789:.,'), "
             f"length({column}) ORDER BY 1 LIMIT 100",
             since,
         )
-        return [row[0] for row in found]
+        return [row[0] for row in rows]
 
     def count(self) -> int:
         """Return the number of rows, or an estimate."""
         return self._store.count(self._relation)
 
     def place_of(self, row: Row) -> tuple[Any, ...]:
-        return tuple(row[at] for at in self._places[: len(self._order.by)])
+        return tuple(row[index] for index in self._sort_indexes[: len(self._order.by)])
 
     def locator(self, rows: Sequence[Row]) -> str | None:
         """Return a string with which `located` can read these consecutive rows again, or None if
@@ -111,7 +112,7 @@ class Reader:
         A single row is identified by its key, if there is one, because correcting the row changes
         its `by` columns.
         """
-        for names in (self._key if len(rows) == 1 else (), self._sorted, self._order.by):
+        for names in (self._key if len(rows) == 1 else (), self._sort_columns, self._order.by):
             low, high = ([row[self._names.index(n)] for n in names] for row in (rows[0], rows[-1]))
             if names and incremental_cursors.can_encode([*low, *high]):
                 return json.dumps(
@@ -124,7 +125,7 @@ class Reader:
         names, low, high = json.loads(locator)
         if not set(names) <= set(self._names):
             return []
-        condition = f"{self._compared(names, '>=')} AND {self._compared(names, '<=')}"
+        condition = f"{self._comparison(names, '>=')} AND {self._comparison(names, '<=')}"
         return self._store.ask(
             f"{self.select} WHERE {condition} {self._order_by()}",
             *incremental_cursors.decode(low), *incremental_cursors.decode(high),
@@ -135,29 +136,29 @@ class Reader:
         if not self._order.by:
             yield from self._store.stream(self.select, (), size)
             return
-        is_again = bool(self._order.key)
-        statement = self._after(self._order.by[: len(start)], ">=" if is_again else ">")
-        found = (
+        includes_start = bool(self._order.key)
+        statement = self._query_after(self._order.by[: len(start)], ">=" if includes_start else ">")
+        row_batches = (
             self._pages(statement, start, size)
             if self._store.is_ordered(statement, *start)
             else self._store.stream(statement, start, size)
         )
-        yield from self._checked(found)
+        yield from self._require_unique_cursors(row_batches)
 
-    def _after(self, names: Sequence[str], sign: str) -> str:
+    def _query_after(self, names: Sequence[str], operator: str) -> str:
         """Return the query for the rows after a cursor position, with one parameter for
         each name.
         """
-        condition = f" WHERE {self._compared(names, sign)}" if names else ""
+        condition = f" WHERE {self._comparison(names, operator)}" if names else ""
         return f"{self.select}{condition} {self._order_by()}"
 
-    def _compared(self, names: Sequence[str], sign: str) -> str:
-        marks = ", ".join(self._store.mark_for(self._declared[name]) for name in names)
+    def _comparison(self, names: Sequence[str], operator: str) -> str:
+        placeholders = ", ".join(self._store.mark_for(self._declared[name]) for name in names)
         columns = ", ".join(f"r.{quoted(name)}" for name in names)
-        return f"({columns}) {sign} ({marks})"
+        return f"({columns}) {operator} ({placeholders})"
 
     def _order_by(self) -> str:
-        return "ORDER BY " + ", ".join(f"r.{quoted(name)}" for name in self._sorted)
+        return "ORDER BY " + ", ".join(f"r.{quoted(name)}" for name in self._sort_columns)
 
     def _pages(self, statement: str, start: Sequence[Any], size: int) -> Iterator[list[Row]]:
         """Yield the rows page by page, with one query for each page.
@@ -166,28 +167,28 @@ class Reader:
         second row with the same values would be skipped unnoticed.
         """
         rows = list(self._store.ask(f"{statement} LIMIT {size}", *start))
-        following = self._after(self._sorted, ">=") + f" LIMIT {size + 1}"
+        next_page_query = self._query_after(self._sort_columns, ">=") + f" LIMIT {size + 1}"
         while rows:
             yield rows
-            last = self._full_position(rows[-1])
-            rows = list(self._store.ask(following, *last))
-            if rows and self._full_position(rows[0]) == last:
+            last_position = self._full_position(rows[-1])
+            rows = list(self._store.ask(next_page_query, *last_position))
+            if rows and self._full_position(rows[0]) == last_position:
                 del rows[0]
 
     def _full_position(self, row: Row) -> tuple[Any, ...]:
-        return tuple(row[at] for at in self._places)
+        return tuple(row[index] for index in self._sort_indexes)
 
-    def _checked(self, batches: Iterator[list[Row]]) -> Iterator[list[Row]]:
+    def _require_unique_cursors(self, batches: Iterator[list[Row]]) -> Iterator[list[Row]]:
         """Refuse rows with equal cursor values, because a load that resumes could miss one."""
-        last: Any = None
+        last_position: Any = None
         for rows in batches:
-            if len(self._places) == 1:
-                (at,) = self._places
-                places = [row[at] for row in rows]
+            if len(self._sort_indexes) == 1:
+                (index,) = self._sort_indexes
+                positions = [row[index] for row in rows]
             else:
-                places = [self._full_position(row) for row in rows]
-            if len(set(places)) < len(places) or places[0] == last:
-                names = " and ".join(self._sorted)
+                positions = [self._full_position(row) for row in rows]
+            if len(set(positions)) < len(positions) or positions[0] == last_position:
+                names = " and ".join(self._sort_columns)
                 fix = (
                     "Name a `key` that is unique." if self._order.key
                     else f"Add a key, as in by={self._order.by[0]!r}, key='id'."
@@ -195,5 +196,5 @@ class Reader:
                 raise LoadRefused(
                     f"Several rows have the same {names}, so a load could miss some. {fix}"
                 )
-            last = places[-1]
+            last_position = positions[-1]
             yield rows

@@ -49,8 +49,8 @@ def place_of(source: str | Query) -> Place:
             raise ValueError("The query is empty. Pass a SELECT statement.")
         # The newline ends a trailing comment in the query.
         return Place(source.database, f"({sql}\n)", mask_urls(source.database))
-    database, mark, table = source.rpartition("#")
-    if not mark or not table or "://" not in database:
+    database, separator, table = source.rpartition("#")
+    if not separator or not table or "://" not in database:
         raise ValueError(f"{mask_urls(source)!r} does not name a table. Write {EXAMPLES}.")
     return Place(database, quoted_table(unquote(table)), mask_urls(source))
 
@@ -103,21 +103,21 @@ def open_duckdb(
     library = duckdb()
     if not creates and not Path(path).exists():
         raise QuorateError(f"The DuckDB file {path} does not exist.")
-    give_up_at = time.monotonic() + OPEN_SECONDS
-    is_reader = not (creates or writes)
+    deadline = time.monotonic() + OPEN_SECONDS
+    is_read_only = not (creates or writes)
     while True:
         try:
-            return DuckDBStore(library.connect(path, read_only=is_reader))
+            return DuckDBStore(library.connect(path, read_only=is_read_only))
         except library.ConnectionException:
-            if not is_reader:
+            if not is_read_only:
                 raise
-            is_reader = False  # This process already has the file open for writing.
+            is_read_only = False  # This process already has the file open for writing.
         except library.IOException as error:
             if "lock" not in str(error):
                 raise QuorateError(str(error)) from error
             if not waits:
                 raise
-            if time.monotonic() > give_up_at:
+            if time.monotonic() > deadline:
                 raise QuorateError(
                     f"Another process still has the DuckDB file {path} open, so the load stopped "
                     f"waiting for it: {error}"

@@ -28,15 +28,15 @@ class CursorChecks:
 
     def __init__(self, reader: Reader, order: Order, warn: Callable[[str], None]) -> None:
         self._reader, self._order, self._warn = reader, order, warn
-        self._name = order.by[0]
-        self._per_second = 0  # the unit of a column of Unix times
+        self._column = order.by[0]
+        self._units_per_second = 0  # the unit of a column of Unix times
         self._has_warned = False
         self.last: Any = None
 
     def start(self, cursor: Place) -> Place:
         """Check the source, and return the cursor position at which reading starts."""
         self._check_declaration()
-        name, reader = self._name, self._reader
+        name, reader = self._column, self._reader
         self.last = reader.extreme(name, "DESC")
         if self.last is None:
             return cursor
@@ -47,9 +47,9 @@ class CursorChecks:
         first = reader.extreme(name, "ASC") if needs_first else self.last
         self._check_values(first, self.last)
         if self._order.key and name not in self._order.key:
-            self._per_second = incremental_cursors.epoch_unit(first)
+            self._units_per_second = incremental_cursors.epoch_unit(first)
         self._check_late(first)
-        if cursor and incremental_cursors.is_future(cursor[0], self._per_second):
+        if cursor and incremental_cursors.is_future(cursor[0], self._units_per_second):
             self._refuse_future_without_key(cursor[0])
             self._warn(
                 f"The stored cursor {name} = {cursor[0]} is in the future, so earlier loads may "
@@ -75,15 +75,15 @@ class CursorChecks:
         A row whose timestamp is in the future never advances the cursor.
         """
         for row in reversed(rows):
-            place = self._reader.place_of(row)
-            if not incremental_cursors.is_future(place[0], self._per_second):
-                return place
-            self._refuse_future_without_key(place[0])
+            position = self._reader.place_of(row)
+            if not incremental_cursors.is_future(position[0], self._units_per_second):
+                return position
+            self._refuse_future_without_key(position[0])
             if not self._has_warned:
                 self._has_warned = True
                 self._warn(
-                    f"A row has {self._name} = {place[0]}, which is in the future. Such rows are "
-                    "loaded, but do not advance the cursor, so each load reads them again."
+                    f"A row has {self._column} = {position[0]}, which is in the future. Such rows "
+                    "are loaded, but do not advance the cursor, so each load reads them again."
                 )
         return None
 
@@ -93,17 +93,17 @@ class CursorChecks:
     def _refuse_future_without_key(self, value: Any) -> None:
         if not self._order.key:
             raise LoadRefused(
-                f"A source row has {self._name} = {value}, which is in the future. As the load's "
+                f"A source row has {self._column} = {value}, which is in the future. As the load's "
                 "cursor, it would hide all new rows until then. Correct that row, or pass `key` "
                 "so that rows can be read again."
             )
 
     def _check_declaration(self) -> None:
         by, key = self._order.by, self._order.key
-        if len(by) == 1 and not key and self._reader.kind(self._name) in DATES:
+        if len(by) == 1 and not key and self._reader.kind(self._column) in DATES:
             raise LoadRefused(
-                f"Several rows can have the same {self._name}, so a load could miss some. Name "
-                f"their `key`, as in by={self._name!r}, key='id'."
+                f"Several rows can have the same {self._column}, so a load could miss some. Name "
+                f"their `key`, as in by={self._column!r}, key='id'."
             )
         for name in by:
             if self._reader.has_null(name):
@@ -116,14 +116,14 @@ class CursorChecks:
                 self._reader.extreme(name, "DESC")
             ):
                 self._warn(
-                    f"{name} holds random UUIDs, so a new row with the same {self._name} as the "
-                    f"cursor can be missed. Use by={self._name!r}, key={name!r} instead."
+                    f"{name} holds random UUIDs, so a new row with the same {self._column} as the "
+                    f"cursor can be missed. Use by={self._column!r}, key={name!r} instead."
                 )
 
     def _check_values(self, first: Any, last: Any) -> None:
         """Refuse a cursor column whose values are unsuitable. Values of another type or format sort
         before or after the rest, so checking the first and the last is enough."""
-        name = self._name
+        name = self._column
         if incremental_cursors.is_random_uuid(first) or incremental_cursors.is_random_uuid(last):
             raise LoadRefused(
                 f"The column {name} holds random UUIDs, so new rows do not sort after old rows "
@@ -157,7 +157,7 @@ class CursorChecks:
             )
 
     def _check_late(self, first: Any) -> None:
-        late, name = self._order.late, self._name
+        late, name = self._order.late, self._column
         if late is None:
             return
         if incremental_cursors.is_number(self.last):
@@ -184,15 +184,15 @@ class CursorChecks:
     def _check_formats(self, cursor: Place, start: Place) -> Place:
         """Check the formats of the cursor's timestamps. Timestamps stored as text sort by time only
         if they all have the same format."""
-        near = start[0] if start and incremental_cursors.timestamp_of(start[0]) else self.last
-        since = incremental_cursors.moved_back(near, MISSORTED)[:10]
-        examples = [*self._reader.format_examples(self._name, since), *cursor[:1]]
+        reference = start[0] if start and incremental_cursors.timestamp_of(start[0]) else self.last
+        since = incremental_cursors.moved_back(reference, MISSORTED)[:10]
+        examples = [*self._reader.format_examples(self._column, since), *cursor[:1]]
         formats = {_format_of(str(example)): example for example in examples}
         if len(formats) < 2:
             return start
         one, other, *_ = formats.values()
         problem = (
-            f"{self._name} mixes timestamp formats or time zones, such as {one!r} and {other!r}, "
+            f"{self._column} mixes timestamp formats or time zones, such as {one!r} and {other!r}, "
             "which do not sort in order of time."
         )
         if not self._order.key:

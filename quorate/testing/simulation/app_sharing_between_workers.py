@@ -27,69 +27,69 @@ def isolate_clients(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
     task that sends submissions and the task that waits for results."""
     get, take_all = PerLoop.get, PerLoop.take_all
 
-    def process_here() -> Process | None:
+    def current_process() -> Process | None:
         return PROCESS.get() if asyncio._get_running_loop() is loop else None
 
-    def get_own(self: PerLoop[Any]) -> Any:
-        if (process := process_here()) is None:
+    def get_for_process(self: PerLoop[Any]) -> Any:
+        if (process := current_process()) is None:
             return get(self)
-        owned = _by_process(self)
-        if process not in owned:
-            for dead in [other for other in owned if other.is_dead]:
-                del owned[dead]
-            owned[process] = self._make()
-        return owned[process]
+        by_process = _by_process(self)
+        if process not in by_process:
+            for dead in [other for other in by_process if other.is_dead]:
+                del by_process[dead]
+            by_process[process] = self._make()
+        return by_process[process]
 
-    def take_own(self: PerLoop[Any]) -> list[tuple[asyncio.AbstractEventLoop, Any]]:
+    def take_for_process(self: PerLoop[Any]) -> list[tuple[asyncio.AbstractEventLoop, Any]]:
         """Replaces `PerLoop.take_all`, and removes and returns only the current process's state.
         Closing another process's connections could wait forever, because that process may die."""
-        if (process := process_here()) is None:
+        if (process := current_process()) is None:
             return take_all(self)
-        owned = _by_process(self)
-        return [(loop, owned.pop(process))] if process in owned else []
+        by_process = _by_process(self)
+        return [(loop, by_process.pop(process))] if process in by_process else []
 
-    replace(stack, PerLoop, "get", get_own)
-    replace(stack, PerLoop, "take_all", take_own)
+    replace(stack, PerLoop, "get", get_for_process)
+    replace(stack, PerLoop, "take_all", take_for_process)
 
 
-def _by_process(things: PerLoop[Any]) -> dict[Process, Any]:
+def _by_process(per_loop: PerLoop[Any]) -> dict[Process, Any]:
     """Returns the table that maps each simulated process to its copy of the state. The table is
     stored in the client, because a global table would keep unclosed clients alive."""
-    owned: dict[Process, Any] = vars(things).setdefault("_by_process", {})
-    return owned
+    table: dict[Process, Any] = vars(per_loop).setdefault("_by_process", {})
+    return table
 
 
 def known_sessions(stack: ExitStack) -> None:
     """Patches aiohttp to track the sessions of killed processes, which it would otherwise report as
     unclosed. The sessions stay open until `stack` closes, because other processes may share
     them."""
-    begin = aiohttp.ClientSession.__init__
+    original_init = aiohttp.ClientSession.__init__
     orphans: list[aiohttp.ClientSession] = []
     stack.callback(_abandon, orphans)
 
-    def leave(session: aiohttp.ClientSession) -> None:
+    def record_orphan(session: aiohttp.ClientSession) -> None:
         if not session.closed:
             orphans.append(session)
 
     def init(self: aiohttp.ClientSession, *args: Any, **options: Any) -> None:
-        begin(self, *args, **options)
+        original_init(self, *args, **options)
         reach_nodes(self)
         if isinstance(self.connector, aiohttp.TCPConnector):
             self.connector._keepalive_timeout = KEPT_S
         if (process := PROCESS.get()) is not None:
-            process.on_kill[partial(leave, self)] = None
+            process.on_kill[partial(record_orphan, self)] = None
 
     replace(stack, aiohttp.ClientSession, "__init__", init)
-    _known_connections(stack)
+    _close_connections_on_kill(stack)
 
 
-def _known_connections(stack: ExitStack) -> None:
+def _close_connections_on_kill(stack: ExitStack) -> None:
     """Patches aiohttp so that killing a process closes its connections. Otherwise aiohttp would
     report them as unclosed during garbage collection."""
-    begin = Connection.__init__
+    original_init = Connection.__init__
 
     def init(self: Connection, *args: Any, **options: Any) -> None:
-        begin(self, *args, **options)
+        original_init(self, *args, **options)
         if (process := PROCESS.get()) is not None:
             process.on_kill[self.close] = None
             self.add_callback(partial(_forget, process, self))

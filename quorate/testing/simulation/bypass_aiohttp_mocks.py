@@ -15,9 +15,9 @@ ASK = aiohttp.ClientSession._request  # Saved at import, before a test can mock 
 def reach_nodes(session: aiohttp.ClientSession) -> None:
     """Makes the session's requests to simulated nodes bypass any mock."""
 
-    async def ask(method: str, url: Any, **options: Any) -> aiohttp.ClientResponse:
+    async def request(method: str, url: Any, **options: Any) -> aiohttp.ClientResponse:
         is_node = (URL(url).host or "").startswith(NODES)
-        chosen = ASK if is_node else type(session)._request
-        return await chosen(session, method, url, **options)
+        send = ASK if is_node else type(session)._request
+        return await send(session, method, url, **options)
 
-    object.__setattr__(session, "_request", ask)
+    object.__setattr__(session, "_request", request)

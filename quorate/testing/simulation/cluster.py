@@ -41,8 +41,8 @@ class Quorum:
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
-        self._variables = Process("").context
-        self._variables.run(PROCESS.set, None)
+        self._context = Process("").context
+        self._context.run(PROCESS.set, None)
 
     def time(self) -> float:
         return self._loop.clock.awake_s
@@ -53,7 +53,7 @@ class Quorum:
     def call_later(
         self, delay_s: float, call: Any, *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        variables = self._variables.copy()
+        variables = self._context.copy()
         return variables.run(
             partial(self._loop.call_later, delay_s, call, *args, context=context or variables)
         )
@@ -78,9 +78,9 @@ class Cluster(Generic[S]):
         self.resources = ExitStack()  # Closed with the cluster.
         self.resources.callback(loop.threads.close)
         self.resources.callback(self.turns.close)
-        self._outside = Process("").context
-        self._outside.run(PROCESS.set, None)
-        self._outside.run(SEES_SKIPPED_TIME.set, True)
+        self._outside_context = Process("").context
+        self._outside_context.run(PROCESS.set, None)
+        self._outside_context.run(SEES_SKIPPED_TIME.set, True)
         self._is_stopped = False
 
     def add_nodes(
@@ -95,31 +95,31 @@ class Cluster(Generic[S]):
         group of the nodes in `joins`."""
         hosts = [f"127.0.1.{len(self.members) + number}" for number in range(1, count + 1)]
         for number, host in enumerate(hosts, 1):
-            others = tuple(f"{each}:7001" for each in hosts if each != host)
-            own = Settings(
+            peer_addresses = tuple(f"{each}:7001" for each in hosts if each != host)
+            node_settings = Settings(
                 http=f"{host}:8001",
                 listen=f"{host}:7001",
-                peers=tuple(node.id for node in joins) or others,
+                peers=tuple(node.id for node in joins) or peer_addresses,
                 join=bool(joins),
                 data=self.folder / f"{name}{number}",
                 **settings,
             )
-            self.members.append(SimulatedNode(self, f"{name}{number}", own, storage()))
+            self.members.append(SimulatedNode(self, f"{name}{number}", node_settings, storage()))
         return self.members[-count:]
 
     def leader(self, group: Sequence[SimulatedNode[S]] = ()) -> SimulatedNode[S] | None:
         """Returns the newest leader in a group or among all nodes, or None if none is ready."""
-        found = None
+        newest = None
         for node in group or self.members:
-            leads = node.alive and node.storage.is_leader()
-            if leads and (found is None or node.raft.epoch > found.raft.epoch):
-                found = node
-        return found
+            is_leader = node.alive and node.storage.is_leader()
+            if is_leader and (newest is None or node.raft.epoch > newest.raft.epoch):
+                newest = node
+        return newest
 
     def outside(self, call: Callable[..., object], *arguments: Any) -> None:
         """Runs `call` outside all simulated processes, so that the tasks and timers that it starts
         survive if the calling process is killed."""
-        self._outside.copy().run(call, *arguments)
+        self._outside_context.copy().run(call, *arguments)
 
     def soon(self, call: Callable[..., object], *arguments: Any) -> None:
         """Schedules a call outside all processes, for the next iteration of the loop."""
@@ -171,14 +171,14 @@ class AppCluster(Cluster[LazyStorage]):
         storage = partial(LazyStorage, self.ledger, list[MemoryHistory]())
         self.add_nodes("node", nodes, storage, **NODE_SETTINGS)
         self.workers: dict[int, SimulatedWorker] = {}
-        self._front = 0  # The newest log entry that any node has applied.
+        self._max_applied_index = 0  # The newest log entry that any node has applied.
         # When the log last changed, and when the term or the set of processes did.
-        self._changed_s = self._disturbed_s = 0.0
-        self._entries = 0
+        self._log_changed_s = self._topology_changed_s = 0.0
+        self._entry_count = 0
         self._topology = (0, 0, 0, 0)
-        loop.clock.next_s = self._next_s
+        loop.clock.next_s = self._seconds_to_next_timer
         loop.clock.is_steady = self._is_steady
-        loop.clock.on_leap.append(self._on_time_leap)
+        loop.clock.on_leap.append(self._on_time_skipped)
 
     @property
     def urls(self) -> list[str]:
@@ -189,14 +189,14 @@ class AppCluster(Cluster[LazyStorage]):
     @property
     def nodes(self) -> dict[int, SimulatedNode[LazyStorage]]:
         """The nodes that are running, by their index."""
-        return {place: node for place, node in enumerate(self.members) if node.alive}
+        return {index: node for index, node in enumerate(self.members) if node.alive}
 
     def _watch(self, node: SimulatedNode[LazyStorage]) -> None:
         node.raft.on_effects(self._on_entry, "jobs_assigned", "jobs_finished")
 
     def _on_entry(self, effects: Effects, index: int) -> None:
-        if index > self._front:
-            self._front = index
+        if index > self._max_applied_index:
+            self._max_applied_index = index
             self._observe(effects)
 
     def kill_node(self, node: SimulatedNode[LazyStorage]) -> None:
@@ -217,20 +217,20 @@ class AppCluster(Cluster[LazyStorage]):
         self.trace(f"{process.name} starts")
 
     def kill_worker(self, worker: SimulatedWorker) -> None:
-        place = next(place for place, each in self.workers.items() if each is worker)
-        del self.workers[place]
+        index = next(index for index, each in self.workers.items() if each is worker)
+        del self.workers[index]
         running = worker._runner.running.values() if worker._runner is not None else ()
         jobs = ", ".join(f"{run.definition.name} {run.key[0]}" for run in running)
         self.trace(f"{worker.process.name} is killed" + (f" while it runs {jobs}" if jobs else ""))
         self.ledger.record_fault()
         worker.process.kill()
-        self.later(self.rng.uniform(*WORKER_AWAY_S), self.start_worker, place)
+        self.later(self.rng.uniform(*WORKER_AWAY_S), self.start_worker, index)
 
     def start(self) -> None:
         for node in self.members:
             node.boot()
-        for place in range(self._workers_count):
-            self.start_worker(place)
+        for index in range(self._workers_count):
+            self.start_worker(index)
 
     def is_up(self) -> bool:
         return self.leader() is not None and all(
@@ -243,7 +243,7 @@ class AppCluster(Cluster[LazyStorage]):
             return
         self.loop.clock.next_s = lambda: NEVER
         self.loop.clock.is_steady = lambda: True
-        self.loop.clock.on_leap.remove(self._on_time_leap)
+        self.loop.clock.on_leap.remove(self._on_time_skipped)
         with ExitStack() as stack:
             for worker in self.workers.values():
                 stack.callback(worker.process.kill)
@@ -251,39 +251,39 @@ class AppCluster(Cluster[LazyStorage]):
 
     # -- time ------------------------------------------------------------------------------------
 
-    def _next_s(self) -> float:
+    def _seconds_to_next_timer(self) -> float:
         ahead_s = NEVER
         if (leader := self.leader()) is not None:
             ahead_s = leader.next_s()
         for worker in self.workers.values():
             if worker._runner is not None:
-                ahead_s = min(ahead_s, worker._runner.next_stop_s())  # type: ignore[attr-defined]
+                ahead_s = min(ahead_s, worker._runner.next_stop_s())
         return ahead_s
 
-    def _on_time_leap(self, ahead_s: float) -> None:
+    def _on_time_skipped(self, ahead_s: float) -> None:
         if (leader := self.leader()) is not None:
             leader.leapt()
 
     def _is_steady(self) -> bool:
         """Returns whether the cluster is idle until its next timer, so that time can be skipped."""
         ledger, now_s = self.ledger, self.loop.clock.awake_s
-        cast = ledger.term, len(self.nodes), len(self.workers), len(ledger.isolated)
-        if cast != self._topology:
-            self._topology, self._disturbed_s = cast, now_s
-        if len(ledger.entries) != self._entries:
-            self._entries, self._changed_s = len(ledger.entries), now_s
+        topology = ledger.term, len(self.nodes), len(self.workers), len(ledger.isolated)
+        if topology != self._topology:
+            self._topology, self._topology_changed_s = topology, now_s
+        if len(ledger.entries) != self._entry_count:
+            self._entry_count, self._log_changed_s = len(ledger.entries), now_s
         if not self.loop.network.is_calm():
             return False
-        if now_s - max(self._changed_s, self._disturbed_s) > TIMEOUT_S:
+        if now_s - max(self._log_changed_s, self._topology_changed_s) > TIMEOUT_S:
             return True
-        if now_s - self._disturbed_s < AFTER_FAULT_S:
+        if now_s - self._topology_changed_s < AFTER_FAULT_S:
             return False
         leader = self.leader()
         if leader is None or leader.storage.consensus.tail or ledger._election is not None:
             return False
         if leader.storage.consensus.applied_index < len(ledger.entries):
             return False
-        if now_s - self._changed_s < RETRY_S and any(leader.ready_queues.lanes()):
+        if now_s - self._log_changed_s < RETRY_S and any(leader.ready_queues.lanes()):
             return False
         sessions = leader.registry.sessions
         return len(sessions) == len(leader.raft.state.tables.workers) == len(self.workers) and all(

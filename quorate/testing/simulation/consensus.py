@@ -17,7 +17,7 @@ from cluster.consensus import (
     Role,
     TransferError,
 )
-from cluster.consensus.members.member_list import MemberList, first_members
+from cluster.consensus.members.member_list import MemberList, initial_members
 from cluster.consensus.public_types import ReplicatedMachine, RoleCallback
 from quorate.testing.simulation.replicated_log import Ledger, Proposal, unsettled_outcome
 
@@ -98,7 +98,7 @@ class SimConsensus:
     def wake(self) -> None:
         """Does nothing, because simulated work takes no time and never has to yield."""
 
-    def _later(self, delay_s: float, work: Callable[..., None], *arguments: object) -> None:
+    def _call_later(self, delay_s: float, work: Callable[..., None], *arguments: object) -> None:
         self._ledger.loop.call_later(delay_s, work, *arguments, context=self.context)
 
     # -- proposing -------------------------------------------------------------------------------
@@ -110,15 +110,21 @@ class SimConsensus:
         if not self.alive:
             return
         if self.role is not Role.LEADER or len(self.tail) >= TAIL_MAX or refusing:
-            self._later(0.0, self._call_back, callback, ProposalOutcome.REFUSED, "refused")
+            self._call_later(0.0, self._call_back, callback, ProposalOutcome.REFUSED, "refused")
             return
         reachable = ledger.is_effective(self)
         proposal = Proposal(entry, callback, now_s, reachable)
         self.tail.append(proposal)
         ledger.appended(self)
-        forgetting = now_s < ledger.forgetting_until_s
-        if forgetting and ledger.rng.random() < LOST_ANSWER_PROBABILITY:
-            self._later(0.0, self._end, proposal, ProposalOutcome.UNKNOWN, "the answer got lost")
+        loses_responses = now_s < ledger.forgetting_until_s
+        if loses_responses and ledger.rng.random() < LOST_ANSWER_PROBABILITY:
+            self._call_later(
+                0.0,
+                self._resolve_proposal,
+                proposal,
+                ProposalOutcome.UNKNOWN,
+                "the answer got lost",
+            )
         if self._expiry is None:
             self._expiry = ledger.loop.call_later(
                 EXPIRE_CHECK_S, self._expire, context=self.context
@@ -131,13 +137,15 @@ class SimConsensus:
         limit_s = self._ledger.loop.time() - PROPOSAL_TIMEOUT_S
         for proposal in self.tail:
             if proposal.started_s < limit_s:
-                self._end(proposal, ProposalOutcome.UNKNOWN, "timed out")
+                self._resolve_proposal(proposal, ProposalOutcome.UNKNOWN, "timed out")
         if self.tail:
             self._expiry = self._ledger.loop.call_later(
                 EXPIRE_CHECK_S, self._expire, context=self.context
             )
 
-    def _end(self, proposal: Proposal, outcome: ProposalOutcome, result: object) -> None:
+    def _resolve_proposal(
+        self, proposal: Proposal, outcome: ProposalOutcome, result: object
+    ) -> None:
         if not proposal.ended and proposal.callback is not None:
             proposal.ended = True
             self._call_back(proposal.callback, outcome, result)
@@ -156,21 +164,21 @@ class SimConsensus:
 
     def learn(self, delay_s: float) -> None:
         """Delivers the current commit index to this member after `delay_s`."""
-        self._later(delay_s, self._advance, len(self._ledger.entries))
+        self._call_later(delay_s, self._advance, len(self._ledger.entries))
 
     def _advance(self, commit_index: int) -> None:
         if not self.alive or (self.node_id in self._ledger.isolated):
             return
         self.commit_index = max(self.commit_index, commit_index)
-        ended: list[tuple[Proposal, object]] = []
+        applied: list[tuple[Proposal, object]] = []
         while self.applied_index < self.commit_index:
             index = self.applied_index + 1
             result = self._machine.apply(self._ledger.entries[index - 1], index)
             self.applied_index = index
             while self.awaiting and self.awaiting[0].index <= index:
-                ended.append((self.awaiting.popleft(), result))
-        for proposal, result in ended:
-            self._end(proposal, ProposalOutcome.APPLIED, result)
+                applied.append((self.awaiting.popleft(), result))
+        for proposal, result in applied:
+            self._resolve_proposal(proposal, ProposalOutcome.APPLIED, result)
 
     def install(self, index: int, chunks: list[bytes]) -> None:
         """Replaces this lagging member's state with a leader's snapshot."""
@@ -184,7 +192,7 @@ class SimConsensus:
 
     def lead(self, term: int, inherited: list[bytes]) -> None:
         """Makes this member the leader. `inherited` holds uncommitted entries of earlier terms."""
-        self._give_up_proposals(keep_tail=False)
+        self._abandon_proposals(keep_tail=False)
         self.deposed = False
         self.role, self.term, self.leader_id = Role.LEADER, term, self.node_id
         now_s = self._ledger.loop.time()
@@ -195,7 +203,7 @@ class SimConsensus:
 
     def announce_leader(self, delay_s: float) -> None:
         """Delivers the current term and leader to this member after `delay_s`."""
-        self._later(delay_s, self._on_leader_contact)
+        self._call_later(delay_s, self._on_leader_contact)
 
     def _on_leader_contact(self) -> None:
         ledger = self._ledger
@@ -207,7 +215,7 @@ class SimConsensus:
 
     def lost_quorum(self, believes_s: float) -> None:
         """Makes a partitioned member notice, after `believes_s`, that it has lost the quorum."""
-        self._later(believes_s, self._check_quorum)
+        self._call_later(believes_s, self._check_quorum)
 
     def _check_quorum(self) -> None:
         cut_off = self.node_id in self._ledger.isolated or not self._ledger.has_quorum()
@@ -222,21 +230,21 @@ class SimConsensus:
         keep_tail = self._ledger.leader is self and not self.deposed
         if self._ledger.rng.random() < 0.5:
             self._announce_role()
-            self._give_up_proposals(keep_tail)
+            self._abandon_proposals(keep_tail)
         else:
-            self._give_up_proposals(keep_tail)
+            self._abandon_proposals(keep_tail)
             self._announce_role()
 
-    def _give_up_proposals(self, keep_tail: bool) -> None:
+    def _abandon_proposals(self, keep_tail: bool) -> None:
         for proposal in [*self.awaiting, *self.tail]:
             outcome = unsettled_outcome(self._ledger.rng, proposal)
-            self._later(0.0, self._end, proposal, outcome, "leadership lost")
+            self._call_later(0.0, self._resolve_proposal, proposal, outcome, "leadership lost")
         self.awaiting.clear()
         if not keep_tail:
             self.tail.clear()
 
     def _announce_role(self) -> None:
-        self._later(0.0, self._deliver_role, self.role, self.term, self.leader_id)
+        self._call_later(0.0, self._deliver_role, self.role, self.term, self.leader_id)
 
     def _deliver_role(self, role: Role, term: int, leader_id: str | None) -> None:
         if self.alive:
@@ -280,7 +288,7 @@ class SimConsensus:
         return member._config.meta if member is not None else {}
 
     def members(self) -> MemberList:
-        return first_members([self.node_id, *self._config.peers])
+        return initial_members([self.node_id, *self._config.peers])
 
     async def transfer_leadership(self, target: str | None, timeout_ms: int) -> str:
         others = [m.node_id for m in self._ledger.connected() if m is not self]

@@ -64,9 +64,9 @@ class ThreadScheduler:
         self.is_over = False
         self.running = 0  # The thread that had the last turn.
         self.is_waiting = False  # Whether the loop waits for that thread.
-        self._back = threading.Lock()
-        self._back.acquire()
-        self._resting: dict[TurnLock, None] = {}
+        self._loop_turn = threading.Lock()
+        self._loop_turn.acquire()
+        self._paused: dict[TurnLock, None] = {}
 
     def is_simulated_thread(self) -> bool:
         """Returns whether the calling thread belongs to the simulation. Other threads, such as a
@@ -82,7 +82,7 @@ class ThreadScheduler:
         self.is_waiting = True
         wake()
         waited_s = 0.0
-        while not self._back.acquire(timeout=POLL_S):
+        while not self._loop_turn.acquire(timeout=POLL_S):
             waited_s += POLL_S
             if self.on_wait(waited_s):
                 break
@@ -95,44 +95,44 @@ class ThreadScheduler:
 
     def end(self) -> None:
         del self.threads[threading.get_ident()]
-        self._give_back()
+        self._yield_to_loop()
 
-    def _give_back(self) -> None:
+    def _yield_to_loop(self) -> None:
         with suppress(RuntimeError):  # The loop has abandoned this thread.
-            self._back.release()
+            self._loop_turn.release()
 
     def rest(self, baton: TurnLock) -> None:
         """Pauses the calling thread and lets the event loop run, until `baton` wakes the thread.
         Raises ThreadStopped when the simulation ends or the thread's worker is killed, so that the
         thread releases its locks."""
         process = PROCESS.get()
-        self._check(process)
-        self._resting[baton] = None
+        self._raise_if_stopped(process)
+        self._paused[baton] = None
         if process is not None:
             process.on_kill[baton.pass_on] = None
-        self._give_back()
+        self._yield_to_loop()
         baton.take()
         self.running = threading.get_ident()
-        self._resting.pop(baton, None)
+        self._paused.pop(baton, None)
         if process is not None:
             process.on_kill.pop(baton.pass_on, None)
-        self._check(process)
+        self._raise_if_stopped(process)
 
-    def _check(self, process: Process | None) -> None:
+    def _raise_if_stopped(self, process: Process | None) -> None:
         if self.is_over or (process is not None and process.is_dead):
             raise ThreadStopped
 
     def begin_with(self, baton: TurnLock) -> bool:
         """Waits for a new thread's first turn. Returns False if the simulation ends before it."""
         baton.take()
-        self._resting.pop(baton, None)
+        self._paused.pop(baton, None)
         self.begin()
         return not self.is_over
 
     def new_thread(self) -> TurnLock:
         """Returns the lock on which a new thread waits for its first turn."""
         baton = TurnLock(self)
-        self._resting[baton] = None
+        self._paused[baton] = None
         return baton
 
     def pause(self, seconds: float) -> None:
@@ -144,8 +144,8 @@ class ThreadScheduler:
     def close(self) -> None:
         """Wakes all waiting threads so that they end."""
         self.is_over = True
-        while self._resting:
-            self._resting.popitem()[0].pass_on()
+        while self._paused:
+            self._paused.popitem()[0].pass_on()
 
 
 class SteppedThreads(JobThreads):
@@ -157,10 +157,10 @@ class SteppedThreads(JobThreads):
         self._thread_scheduler = turns
 
     def run(self, function: Callable[[], Any], waiter: Future | None = None) -> Future:
-        begun: list[asyncio.Future[Any]] = []
+        futures: list[asyncio.Future[Any]] = []
         run = super().run
-        self._thread_scheduler.resume(lambda: begun.append(run(function, waiter)))
-        return begun[0]
+        self._thread_scheduler.resume(lambda: futures.append(run(function, waiter)))
+        return futures[0]
 
     def _answer(self, ended: Future, function: Callable[[], Any], waiter: Future | None) -> None:
         self._thread_scheduler.begin()

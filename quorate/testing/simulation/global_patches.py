@@ -83,10 +83,10 @@ def _seed_randomness(stack: ExitStack, scheduler: ThreadScheduler, seed: int) ->
     """Seeds `random`, and the entropy source of `uuid` and `secrets`."""
     stack.callback(random.setstate, random.getstate())
     random.seed(seed)
-    entropy, drawn = os.urandom, random.Random(f"entropy {seed}")
+    real_urandom, rng = os.urandom, random.Random(f"entropy {seed}")
 
     def urandom(size: int, /) -> bytes:
-        return drawn.randbytes(size) if scheduler.is_simulated_thread() else entropy(size)
+        return rng.randbytes(size) if scheduler.is_simulated_thread() else real_urandom(size)
 
     replace(stack, os, "urandom", urandom)
     replace(stack, random, "_urandom", urandom)
@@ -95,13 +95,13 @@ def _seed_randomness(stack: ExitStack, scheduler: ThreadScheduler, seed: int) ->
 def _refuse_outside_requests(scheduler: ThreadScheduler) -> Callable[..., Any]:
     """Makes a request to a node outside the simulation fail at once. The client would otherwise
     retry as it does during an outage."""
-    ask = Transport._send_once
+    send_once = Transport._send_once
 
-    async def checked_ask(self: Transport, node: str, *args: Any, **options: Any) -> Any:
-        outcome = await ask(self, node, *args, **options)
-        is_own = f"//{NODES}" in node or not scheduler.is_simulated_thread()
-        if not is_own and NO_NETWORK in str(getattr(outcome, "error", "")):
+    async def checked_send(self: Transport, node: str, *args: Any, **options: Any) -> Any:
+        outcome = await send_once(self, node, *args, **options)
+        is_allowed = f"//{NODES}" in node or not scheduler.is_simulated_thread()
+        if not is_allowed and NO_NETWORK in str(getattr(outcome, "error", "")):
             raise NonRetryable(ELSEWHERE.format(node))
         return outcome
 
-    return checked_ask
+    return checked_send

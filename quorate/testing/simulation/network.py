@@ -42,7 +42,7 @@ class Network:
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
-        self._listening: dict[Address, Listener] = {}
+        self._listeners: dict[Address, Listener] = {}
         # Keyed by the descriptor of a real socket that never connects.
         self._dialled: dict[int, Address] = {}
         self._next_port = PORTS_FROM
@@ -65,7 +65,7 @@ class Network:
         """Resolves an address like `getaddrinfo`."""
         name = host.decode() if isinstance(host, bytes) else host or ""
         name = HOSTS.get(name, name)
-        if (name, int(port or 0)) not in self._listening:
+        if (name, int(port or 0)) not in self._listeners:
             raise NoNetwork(host, port)
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (name, int(port)))]
 
@@ -74,16 +74,16 @@ class Network:
         if not port:
             port, self._next_port = self._next_port, self._next_port + 1
         address = HOSTS.get(host, host), int(port)
-        if address in self._listening:
+        if address in self._listeners:
             raise OSError(errno.EADDRINUSE, f"a simulated server already listens on {host}:{port}")
-        listener = self._listening[address] = Listener(self, address, factory)
+        listener = self._listeners[address] = Listener(self, address, factory)
         return listener
 
     def dial(self, sock: socket.socket, address: Any) -> None:
-        where = HOSTS.get(address[0], address[0]), address[1]
-        if self._reached(where) is None:
-            raise NoNetwork(*where)
-        self._dialled[sock.fileno()] = where
+        target = HOSTS.get(address[0], address[0]), address[1]
+        if self._reachable_listener(target) is None:
+            raise NoNetwork(*target)
+        self._dialled[sock.fileno()] = target
 
     def dialled(self, sock: socket.socket) -> Address:
         address = self._dialled.pop(sock.fileno(), None)
@@ -94,21 +94,21 @@ class Network:
 
     def connect(self, factory: Any, address: Address) -> tuple[Line, Any]:
         """Connects the current process to a server."""
-        where = HOSTS.get(address[0], address[0]), int(address[1])
-        listener = self._reached(where)
+        target = HOSTS.get(address[0], address[0]), int(address[1])
+        listener = self._reachable_listener(target)
         if listener is None:
             raise NoNetwork(*address)
-        here = Line(self._loop, contextvars.copy_context(), where)
-        there = Line(self._loop, listener.context.copy(), where)
-        here.other, there.other = there, here
+        client_end = Line(self._loop, contextvars.copy_context(), target)
+        server_end = Line(self._loop, listener.context.copy(), target)
+        client_end.other, server_end.other = server_end, client_end
         protocol = factory()
-        here.begin(protocol)
-        here.is_caller = True
-        listener.context.copy().run(lambda: there.begin(listener.factory()))
-        return here, protocol
+        client_end.begin(protocol)
+        client_end.is_caller = True
+        listener.context.copy().run(lambda: server_end.begin(listener.factory()))
+        return client_end, protocol
 
-    def _reached(self, address: Address) -> Listener | None:
-        listener = self._listening.get(address)
+    def _reachable_listener(self, address: Address) -> Listener | None:
+        listener = self._listeners.get(address)
         if listener is None or self.is_cut(PROCESS.get(), listener.context.get(PROCESS)):
             return None
         return listener
@@ -129,7 +129,7 @@ class Network:
         return max(self._unanswered.values(), default=0.0) <= self._loop.clock.awake_s
 
     def close(self, address: Address) -> None:
-        self._listening.pop(address, None)
+        self._listeners.pop(address, None)
 
 
 class Listener:
@@ -193,12 +193,12 @@ class Line(asyncio.Transport):
         self._context = context
         self._process = context.get(PROCESS)
         self._protocol: Any = None
-        self._arriving: list[bytes] = []
-        self._has_ended = False  # The other end has sent EOF.
-        self._is_due = self._is_held = False
+        self._incoming: list[bytes] = []
+        self._has_eof = False  # The other end has sent EOF.
+        self._is_read_scheduled = self._is_paused = False
         self._is_closing = self._is_lost = False
         if self._process is not None:
-            self._process.on_kill[self._die] = None
+            self._process.on_kill[self._on_kill] = None
 
     def begin(self, protocol: Any) -> None:
         self._protocol = protocol
@@ -206,13 +206,13 @@ class Line(asyncio.Transport):
 
     # -- reading ---------------------------------------------------------------------------------
 
-    def _arrive(self, data: bytes) -> None:
-        self._arriving.append(data)
-        self._plan()
+    def _receive(self, data: bytes) -> None:
+        self._incoming.append(data)
+        self._schedule_read()
 
-    def _plan(self) -> None:
-        if not self._is_due and not self._is_held and not self._is_lost:
-            self._is_due = True
+    def _schedule_read(self) -> None:
+        if not self._is_read_scheduled and not self._is_paused and not self._is_lost:
+            self._is_read_scheduled = True
             if (latency_s := self._loop.network.latency_s) is None:
                 self._loop.call_soon(self._read, context=self._context)
             else:
@@ -220,21 +220,21 @@ class Line(asyncio.Transport):
                 self._context.copy().run(self._loop.call_later, delay_s, self._read)
 
     def _read(self) -> None:
-        self._is_due = False
-        if self._is_held or self._is_lost:
+        self._is_read_scheduled = False
+        if self._is_paused or self._is_lost:
             return
         if self.is_cut:
-            if self._arriving:
+            if self._incoming:
                 self._loop.network.miss(self if self.is_caller else self.other)
             if self._loop.network.latency_s is not None:
-                self._plan()
+                self._schedule_read()
             return
-        if self._arriving:
-            data = b"".join(self._arriving)
-            self._arriving.clear()
+        if self._incoming:
+            data = b"".join(self._incoming)
+            self._incoming.clear()
             self._protocol.data_received(data)
-        if self._has_ended and not self._arriving and not self._is_lost:
-            self._has_ended = False
+        if self._has_eof and not self._incoming and not self._is_lost:
+            self._has_eof = False
             if not self._protocol.eof_received():
                 self.close()
 
@@ -243,21 +243,21 @@ class Line(asyncio.Transport):
         return self._loop.network.is_cut(self._process, self.other._process)
 
     def pause_reading(self) -> None:
-        self._is_held = True
+        self._is_paused = True
 
     def resume_reading(self) -> None:
-        self._is_held = False
-        if self._arriving or self._has_ended:
-            self._plan()
+        self._is_paused = False
+        if self._incoming or self._has_eof:
+            self._schedule_read()
 
     def is_reading(self) -> bool:
-        return not self._is_held
+        return not self._is_paused
 
     # -- writing ---------------------------------------------------------------------------------
 
     def write(self, data: Any) -> None:
         if data and not self._is_closing and not (self._process and self._process.is_dead):
-            self.other._arrive(bytes(data))
+            self.other._receive(bytes(data))
 
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))
@@ -266,8 +266,8 @@ class Line(asyncio.Transport):
         return True
 
     def write_eof(self) -> None:
-        self.other._has_ended = True
-        self.other._plan()
+        self.other._has_eof = True
+        self.other._schedule_read()
 
     def get_write_buffer_size(self) -> int:
         return 0
@@ -284,39 +284,41 @@ class Line(asyncio.Transport):
         if not self._is_closing:
             self._is_closing = True
             self.write_eof()
-            self._loop.call_soon(self._lose, None, context=self._context)
+            self._loop.call_soon(self._call_connection_lost, None, context=self._context)
 
     def abort(self) -> None:
         self._is_closing = True
-        self._loop.call_soon(self._lose, None, context=self._context)
-        self.other._break()
+        self._loop.call_soon(self._call_connection_lost, None, context=self._context)
+        self.other._reset()
 
-    def _break(self) -> None:
+    def _reset(self) -> None:
         """Resets the connection, because the other end has aborted or died."""
         if not self._is_lost:
             self._is_closing = True
             error = ConnectionResetError(errno.ECONNRESET, "connection reset by peer")
-            lose = partial(self._loop.call_soon, self._lose, error, context=self._context)
+            lose = partial(
+                self._loop.call_soon, self._call_connection_lost, error, context=self._context
+            )
             # As with real sockets, a reader that the last data wakes runs before the reset.
-            if self._is_due:
+            if self._is_read_scheduled:
                 self._loop.call_soon(lose, context=self._context)
             else:
                 lose()
 
-    def _die(self) -> None:
+    def _on_kill(self) -> None:
         self._is_lost = self._is_closing = True
-        self.other._break()
+        self.other._reset()
         # Another process may have this connection from a shared pool, and would wait forever.
         if self.is_caller:
             with suppress(Exception):  # The protocol's owner was killed in the middle of its work.
                 self._context.copy().run(self._protocol.connection_lost, None)
 
-    def _lose(self, error: Exception | None) -> None:
+    def _call_connection_lost(self, error: Exception | None) -> None:
         if self._is_lost:
             return
         self._is_lost = True
         if self._process is not None:
-            self._process.on_kill.pop(self._die, None)
+            self._process.on_kill.pop(self._on_kill, None)
         self._protocol.connection_lost(error)
 
     def get_protocol(self) -> Any:

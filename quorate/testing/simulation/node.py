@@ -13,7 +13,7 @@ from cluster.clock import Clock, GuardedClock
 from cluster.consensus import ConsensusConfig
 from cluster.history import History
 from cluster.machine.effects import Finished
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, Support
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
@@ -38,7 +38,9 @@ class RightClock(GuardedClock):
 
     def __init__(self, clock: NodeClock) -> None:
         super().__init__(clock, ALL_TIME_MS, clock.elapsed_ms)
-        self.guard.is_vouched = True  # A new leader need not compare clocks with its peers.
+        self.guard.has_majority_agreed = (
+            True  # A new leader need not compare clocks with its peers.
+        )
         self.now_ms = clock.now_ms  # type: ignore[method-assign]
 
 
@@ -48,12 +50,12 @@ class MemoryHistory(History):
     def __init__(self, path: Path, retention_ms: int, clock: Clock) -> None:
         super().__init__(path, retention_ms, clock)
         self._writer.join()
-        self._upkeep.close()
-        self._newest = 0  # The index of the newest entry that was added.
+        self._maintenance.close()
+        self._newest_index = 0  # The index of the newest entry that was added.
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
-        if index > self._newest:
-            self._newest = index
+        if index > self._newest_index:
+            self._newest_index = index
             super().add(index, finished)
 
     def _run(self) -> None:
@@ -77,7 +79,7 @@ class Storage(ABC):
 
     @abstractmethod
     def make_raft(
-        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: LevelSupport
     ) -> RaftState: ...
 
     @abstractmethod
@@ -122,7 +124,7 @@ class LedgerStorage(Storage):
         self.consensus.snapshot = self.snapshot
 
     async def start(self) -> None:
-        self.node.registry._verdicts._rng.seed(self.rng.random())
+        self.node.registry._failure_policy._rng.seed(self.rng.random())
         await self.consensus.start()
         self.node.history_recorder.resume_after_snapshot()
         await self.node.serving.start()
@@ -155,7 +157,7 @@ class LazyStorage(LedgerStorage):
         self._histories = histories
 
     def make_raft(
-        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: LevelSupport
     ) -> RaftState:
         make: Any = partial(LazyConsensus, self.ledger, fail=self.node._fail)
         return LazyState(config, clock, own_http, make, support, HIGHEST_LEVEL)
@@ -170,7 +172,7 @@ class LazyStorage(LedgerStorage):
         node = self.node
         node.clock = RightClock(node.wall)
         super().open()
-        node.waiters.granted = _lived(node.waiters.granted)  # type: ignore[method-assign]
+        node.waiters.granted = _counting_skipped_time(node.waiters.granted)  # type: ignore[method-assign]
 
     def crash(self) -> None:
         self.snapshot = self.consensus.applied_index, list(self.node.raft.snapshot())
@@ -206,7 +208,7 @@ class SimulatedNode(Node, Generic[S]):
 
     def _build(self) -> None:
         super()._build()
-        self.registry._verdicts._rng.seed(self.name)
+        self.registry._failure_policy._rng.seed(self.name)
         self.cluster.on_built(self)
 
     def crash(self, *, deferred: bool = False) -> None:
@@ -243,9 +245,9 @@ class SimulatedNode(Node, Generic[S]):
         job."""
         due_ms = self.raft.state.timers.wheel.next_due_ms()
         ahead_s = NEVER if due_ms is None else (due_ms - self.clock.now_ms()) / 1000
-        opening = self.dispatcher._wake_timer
-        if opening is not None and not opening.cancelled():
-            ahead_s = min(ahead_s, opening.when() - self.cluster.loop.clock.awake_s)
+        wake_timer = self.dispatcher._wake_timer
+        if wake_timer is not None and not wake_timer.cancelled():
+            ahead_s = min(ahead_s, wake_timer.when() - self.cluster.loop.clock.awake_s)
         return ahead_s
 
     def leapt(self) -> None:
@@ -257,13 +259,15 @@ class SimulatedNode(Node, Generic[S]):
         if due_ms is not None and due_ms <= self.clock.now_ms():
             for actor in self.leader_duties._actors:
                 if isinstance(actor, Timekeeper) and actor._active:
-                    actor._cancel_call()
-                    actor._due()
+                    actor._cancel_timer()
+                    actor._on_timer()
         if self.dispatcher._wake_timer is not None:
             self.dispatcher.wake()
 
 
-def _lived(wait: Callable[..., Awaitable[bool]]) -> Callable[..., Coroutine[Any, Any, bool]]:
+def _counting_skipped_time(
+    wait: Callable[..., Awaitable[bool]],
+) -> Callable[..., Coroutine[Any, Any, bool]]:
     """Wraps the wait of a lock request, so that its timeout also counts skipped time. The request's
     place in the replicated wait queue expires during skipped time, so the request must time out
     then too."""

@@ -15,7 +15,7 @@ class WorldClock:
     """The true time of a simulation. A change of `epoch_ms` moves all wall clocks at once."""
 
     def __init__(self, loop: SimulatedLoop, start_ms: int) -> None:
-        self._passing = loop.clock
+        self._loop_clock = loop.clock
         self.epoch_ms = start_ms - self.elapsed_ms()
 
     def now_ms(self) -> int:
@@ -24,10 +24,10 @@ class WorldClock:
     def monotonic_ms(self) -> int:
         """Returns the monotonic time, which excludes skipped periods so that they do not count as
         missed heartbeats."""
-        return round(self._passing.awake_s * 1000)
+        return round(self._loop_clock.awake_s * 1000)
 
     def elapsed_ms(self) -> int:
-        return round((self._passing.awake_s + self._passing.leapt_s) * 1000)
+        return round((self._loop_clock.awake_s + self._loop_clock.leapt_s) * 1000)
 
 
 class SimClock:
@@ -61,10 +61,10 @@ class NodeClock(SimClock):
     """The clock of one node of a simulated cluster: the true time, plus this node's offset."""
 
     def __init__(self, true: WorldClock) -> None:
-        self._true = true
+        self._world_clock = true
         self._offset_ms = 0
         self.monotonic_ms = true.monotonic_ms  # type: ignore[method-assign]
         self.elapsed_ms = true.elapsed_ms  # type: ignore[method-assign]
 
     def now_ms(self) -> int:
-        return self._true.epoch_ms + self._true.elapsed_ms() + self._offset_ms
+        return self._world_clock.epoch_ms + self._world_clock.elapsed_ms() + self._offset_ms

@@ -83,7 +83,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
         clock = self.clock
         if not SEES_SKIPPED_TIME.get():
             clock.awake.add(when, handle)
-        elif _is_of_request(callback):
+        elif _is_aiohttp_callback(callback):
             clock.awake.add(when - clock.leapt_s, handle)
         else:
             clock.lived.add(when, handle)
@@ -140,7 +140,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     subprocess_shell = subprocess_exec
 
 
-def _is_of_request(callback: Any) -> bool:
+def _is_aiohttp_callback(callback: Any) -> bool:
     owner = getattr(callback, "__self__", callback)
     return str(getattr(owner, "__module__", "")).startswith("aiohttp")
 
@@ -196,47 +196,47 @@ class VirtualClock:
         self.is_steady: Callable[[], bool] = lambda: True
         self.on_leap: list[Callable[[float], None]] = []
         self.on_stuck: Callable[[str], None] = lambda why: None
-        self._still = 0
+        self._turns_without_time = 0
 
     def turn(self, ready: deque[asyncio.Handle]) -> None:
         """Adds the due timers to `ready`. If nothing is ready, first advances time to the next
         timer."""
         self.turns += 1
         if ready:
-            self._still += 1
-            if self._still > TURNS_MAX:
-                self._still = 0
+            self._turns_without_time += 1
+            if self._turns_without_time > TURNS_MAX:
+                self._turns_without_time = 0
                 self.on_stuck(TURNS)
         else:
-            self._pass()
+            self._advance_time()
         self.awake.take(self.awake_s + RESOLUTION_S, ready)
         self.lived.take(self.awake_s + self.leapt_s + RESOLUTION_S, ready)
 
-    def _pass(self) -> None:
-        lived_s = self.lived.next_s() - self.awake_s - self.leapt_s
-        wait_s = min(self.awake.next_s() - self.awake_s, lived_s)
+    def _advance_time(self) -> None:
+        until_task_timer_s = self.lived.next_s() - self.awake_s - self.leapt_s
+        wait_s = min(self.awake.next_s() - self.awake_s, until_task_timer_s)
         if wait_s <= 0:
             return
-        self._still = 0
-        if wait_s >= NEAR_S and self.is_steady() and self._leap(lived_s):
+        self._turns_without_time = 0
+        if wait_s >= NEAR_S and self.is_steady() and self._skip_time(until_task_timer_s):
             return
         if wait_s == NEVER:
             self.on_stuck(NOTHING_LEFT)
         else:
             self.awake_s += wait_s
 
-    def _leap(self, lived_s: float) -> bool:
+    def _skip_time(self, until_task_timer_s: float) -> bool:
         """Skips time up to the next event. Returns False if that event is too near."""
-        ahead_s = min(lived_s, self.next_s())
-        if ahead_s < LEAP_S_MIN:
+        skip_s = min(until_task_timer_s, self.next_s())
+        if skip_s < LEAP_S_MIN:
             return False
-        if ahead_s == NEVER:
+        if skip_s == NEVER:
             self.on_stuck(NOTHING_LEFT)
             return False
         self.leaps += 1
-        self.leapt_s += ahead_s
+        self.leapt_s += skip_s
         for call in self.on_leap:
-            call(ahead_s)
+            call(skip_s)
         return True
 
 
@@ -248,30 +248,34 @@ def begin(loop: asyncio.AbstractEventLoop) -> SimulatedLoop:
             f"simulated() needs asyncio's own event loop, and this one is a {type(loop).__name__}: "
             "run the test without uvloop, and one simulation at a time"
         )
-    known: Any = loop
-    now_s, older = loop.time(), known._scheduled
+    untyped_loop: Any = loop
+    now_s, earlier_timers = loop.time(), untyped_loop._scheduled
     loop.__class__ = SimulatedLoop
-    changed = cast(SimulatedLoop, loop)
-    changed.clock = VirtualClock(changed, BEGIN_S)
-    changed.network = Network(changed)
-    for handle in sorted(older):
-        changed.clock.awake.add(BEGIN_S + handle.when() - now_s, handle)
+    simulated_loop = cast(SimulatedLoop, loop)
+    simulated_loop.clock = VirtualClock(simulated_loop, BEGIN_S)
+    simulated_loop.network = Network(simulated_loop)
+    for handle in sorted(earlier_timers):
+        simulated_loop.clock.awake.add(BEGIN_S + handle.when() - now_s, handle)
     # Debug mode rejects calls from other threads, which here take turns with the loop's thread.
-    changed.before, known._scheduled, known._debug = (older, known._debug), [], False
+    simulated_loop.before, untyped_loop._scheduled, untyped_loop._debug = (
+        (earlier_timers, untyped_loop._debug),
+        [],
+        False,
+    )
     loop.set_task_factory(own_task)  # type: ignore[arg-type]
-    return changed
+    return simulated_loop
 
 
 def end(loop: SimulatedLoop) -> None:
     """Returns the loop to real time. Timers of the simulation are cancelled, and older timers keep
     their remaining delay."""
-    known: Any = loop
-    clock, (older, known._debug) = loop.clock, loop.before
+    untyped_loop: Any = loop
+    clock, (earlier_timers, untyped_loop._debug) = loop.clock, loop.before
     loop.set_task_factory(None)
     loop.__class__ = asyncio.SelectorEventLoop  # type: ignore[assignment]
     for when, handle in (*clock.awake.pending(), *clock.lived.pending()):
-        if handle in older:
+        if handle in earlier_timers:
             handle._when = loop.time() + when - clock.awake_s  # type: ignore[attr-defined]
-            heapq.heappush(known._scheduled, handle)
+            heapq.heappush(untyped_loop._scheduled, handle)
         else:
             handle.cancel()

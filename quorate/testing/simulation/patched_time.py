@@ -33,7 +33,7 @@ def virtual_time(stack: ExitStack, clock: WorldClock, turns: ThreadScheduler) ->
     def now_s() -> float:
         return clock.now_ms() / 1000
 
-    def here() -> time.struct_time:
+    def local_now() -> time.struct_time:
         local: time.struct_time = real["localtime"](now_s())
         return local
 
@@ -54,16 +54,16 @@ def virtual_time(stack: ExitStack, clock: WorldClock, turns: ThreadScheduler) ->
         "localtime": lambda at=None: real["localtime"](now_s() if at is None else at),
         "gmtime": lambda at=None: real["gmtime"](now_s() if at is None else at),
         "ctime": lambda at=None: real["ctime"](now_s() if at is None else at),
-        "asctime": lambda at=None: real["asctime"](here() if at is None else at),
-        "strftime": lambda text, at=None: real["strftime"](text, here() if at is None else at),
+        "asctime": lambda at=None: real["asctime"](local_now() if at is None else at),
+        "strftime": lambda text, at=None: real["strftime"](text, local_now() if at is None else at),
     }
-    names: dict[int, Callable[..., Any]] = {}
+    patched_by_id: dict[int, Callable[..., Any]] = {}
     for name, call in virtual.items():
-        known = getattr(time, name)
-        names[id(known)] = _patched(turns, call, known)
-        replace(stack, time, name, names[id(known)])
-    for module, name, value in [*_imported(names)]:
-        replace(stack, module, name, names[id(value)])
+        original = getattr(time, name)
+        patched_by_id[id(original)] = _patched(turns, call, original)
+        replace(stack, time, name, patched_by_id[id(original)])
+    for module, name, value in [*_imported_clock_functions(patched_by_id)]:
+        replace(stack, module, name, patched_by_id[id(value)])
     _replace_now(stack, turns, now_s)
 
 
@@ -77,17 +77,19 @@ def _patched(
     return call
 
 
-def _imported(names: dict[int, Any]) -> Iterator[tuple[Any, str, Any]]:
+def _imported_clock_functions(patched_by_id: dict[int, Any]) -> Iterator[tuple[Any, str, Any]]:
     """Finds the module attributes that imports such as `from time import sleep` have created."""
-    for title, module in [*sys.modules.items()]:
-        package = title.partition(".")[0]
-        if package in RUNNERS or (package in sys.stdlib_module_names and title not in OWN_NAMES):
+    for module_name, module in [*sys.modules.items()]:
+        package = module_name.partition(".")[0]
+        if package in RUNNERS or (
+            package in sys.stdlib_module_names and module_name not in OWN_NAMES
+        ):
             continue
         table = getattr(module, "__dict__", None)
         # Few modules have a match, and this first check runs in C.
-        if type(table) is dict and not names.keys().isdisjoint(map(id, [*table.values()])):
+        if type(table) is dict and not patched_by_id.keys().isdisjoint(map(id, [*table.values()])):
             for name, value in [*table.items()]:
-                if id(value) in names:
+                if id(value) in patched_by_id:
                     yield module, name, value
 
 

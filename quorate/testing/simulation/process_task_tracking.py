@@ -37,10 +37,10 @@ class Process:
         more. Locks held in a `with` block are released. Errors from code that awaits while it is
         closed are not logged."""
         self.is_dead = True
-        with _silence():
-            self._end()
+        with _logging_disabled():
+            self._drop_all_work()
 
-    def _end(self) -> None:
+    def _drop_all_work(self) -> None:
         while self.tasks:
             self.drop(*self.tasks.popitem())
         while self.on_kill:
@@ -61,13 +61,13 @@ class Process:
         asyncio._unregister_task(task)  # Nothing may cancel the task later.
         task.get_loop().clock.killed[task] = self.name  # type: ignore[attr-defined]
         if (work := task.get_coro()) is not None:
-            variables.run(_close, work)
+            variables.run(_close_coroutine, work)
         waiter = task._fut_waiter  # type: ignore[attr-defined]
         if waiter is not None and not isinstance(waiter, asyncio.Task):
             waiter.cancel()  # Drop its wake-up now, before the loop returns to real time.
 
 
-def _close(work: Any) -> None:
+def _close_coroutine(work: Any) -> None:
     """Closes a coroutine and all that it awaits, the innermost first.
 
     One `close` is not enough, because it ends at an `await` in a `finally` block. The garbage
@@ -75,20 +75,20 @@ def _close(work: Any) -> None:
     """
     for _ in range(CLOSES_MAX):
         if inspect.iscoroutine(inner := getattr(work, "cr_await", None)):
-            _close(inner)
+            _close_coroutine(inner)
         with suppress(BaseException):
             work.close()
             return
 
 
 @contextmanager
-def _silence() -> Iterator[None]:
-    before = logging.root.manager.disable
+def _logging_disabled() -> Iterator[None]:
+    previous_level = logging.root.manager.disable
     logging.disable()
     try:
         yield
     finally:
-        logging.disable(before)
+        logging.disable(previous_level)
 
 
 PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar(
@@ -111,8 +111,8 @@ def inherited(
     task with an empty context is older than the simulation.
     """
     if variables is not None and not variables:
-        is_woken = isinstance(getattr(callback, "__self__", None), asyncio.Task)
-        variables.run(PROCESS.set, None if is_woken else PROCESS.get())
+        wakes_task = isinstance(getattr(callback, "__self__", None), asyncio.Task)
+        variables.run(PROCESS.set, None if wakes_task else PROCESS.get())
     return variables
 
 

@@ -88,8 +88,8 @@ class Ledger:
         wait_s = max(self.stalled_until_s - self.loop.time(), 0.0)
         if self.loop.time() < self.slow_disks_until_s:
             return wait_s + self.rng.uniform(0.05, 0.6)
-        usual_s = self.rng.uniform(0.0005, 0.006)
-        return wait_s + (usual_s if self.rng.random() < 0.97 else self.rng.uniform(0.01, 0.2))
+        typical_s = self.rng.uniform(0.0005, 0.006)
+        return wait_s + (typical_s if self.rng.random() < 0.97 else self.rng.uniform(0.01, 0.2))
 
     def _commit(self) -> None:
         self._commit_timer = None
@@ -106,12 +106,12 @@ class Ledger:
             if proposal.callback is not None:
                 leader.awaiting.append(proposal)
         for member in self.connected():
-            member.learn(self._spread_s(member))
+            member.learn(self._replication_delay_s(member))
         self.appended(leader)
 
-    def _spread_s(self, member: SimConsensus) -> float:
-        usual_s = self.rng.uniform(0.0, 0.002 if member is self.leader else 0.015)
-        return usual_s + (self.slow.get(member.node_id, 0.0) if member is not self.leader else 0)
+    def _replication_delay_s(self, member: SimConsensus) -> float:
+        typical_s = self.rng.uniform(0.0, 0.002 if member is self.leader else 0.015)
+        return typical_s + (self.slow.get(member.node_id, 0.0) if member is not self.leader else 0)
 
     # -- elections -------------------------------------------------------------------------------
 
@@ -140,16 +140,16 @@ class Ledger:
             return False
         winner = self.rng.choice(candidates)
         survivors = self._survivors()
-        old, self.leader = self.leader, winner
+        old_leader, self.leader = self.leader, winner
         self.term += self.rng.randint(1, 2)
         self.elections += 1
-        if old is not None and old is not winner and old.alive:
-            old.deposed = True
-            if old.node_id not in self.isolated:
-                old.announce_leader(self.rng.uniform(0.0, 0.05))
+        if old_leader is not None and old_leader is not winner and old_leader.alive:
+            old_leader.deposed = True
+            if old_leader.node_id not in self.isolated:
+                old_leader.announce_leader(self.rng.uniform(0.0, 0.05))
         winner.lead(self.term, survivors)
         for member in self.connected():
-            if member not in (winner, old):
+            if member not in (winner, old_leader):
                 member.announce_leader(self.rng.uniform(0.0, 0.05))
         return True
 
@@ -157,15 +157,15 @@ class Ledger:
         """Chooses the prefix of the old leader's uncommitted tail that the new leader has."""
         if self.leader is None:
             return []
-        reached = []
+        replicated = []
         for proposal in self.leader.tail:
             if not proposal.reachable:
                 break
-            reached.append(proposal)
-        kept = reached[: self.rng.randint(0, len(reached))]
-        for proposal in kept:
+            replicated.append(proposal)
+        survivors = replicated[: self.rng.randint(0, len(replicated))]
+        for proposal in survivors:
             proposal.survived = True
-        return [proposal.entry for proposal in kept]
+        return [proposal.entry for proposal in survivors]
 
     # -- faults ----------------------------------------------------------------------------------
 

@@ -100,9 +100,9 @@ class LazyConsensus(SimConsensus):
         ledger = self._ledger
         if self.node_id in ledger.isolated:
             return
-        ahead = max(ledger.members.values(), key=lambda member: member.applied_index)
-        if ahead.applied_index - self.applied_index > REPLAYED_MAX:
-            self.install(ahead.applied_index, list(ahead._machine.snapshot()))
+        most_advanced = max(ledger.members.values(), key=lambda member: member.applied_index)
+        if most_advanced.applied_index - self.applied_index > REPLAYED_MAX:
+            self.install(most_advanced.applied_index, list(most_advanced._machine.snapshot()))
         self._advance(len(ledger.entries))
 
     def lead(self, term: int, inherited: list[bytes]) -> None:

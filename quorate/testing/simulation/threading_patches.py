@@ -32,15 +32,15 @@ Call = tuple[concurrent.futures.Future[Any], Callable[[], Any], Process | None]
 
 def stepped_threads(stack: ExitStack, turns: ThreadScheduler) -> None:
     """Patches threads, conditions, thread pools and selectors until `stack` closes."""
-    ended: WeakKeyDictionary[Thread, threading.Event] = WeakKeyDictionary()
+    exit_events: WeakKeyDictionary[Thread, threading.Event] = WeakKeyDictionary()
     replace(stack, Condition, "wait", _stepped_wait(turns, Condition.wait))
-    replace(stack, Thread, "start", _stepped_start(turns, Thread.start, ended))
-    replace(stack, Thread, "join", _stepped_join(turns, Thread.join, ended))
+    replace(stack, Thread, "start", _stepped_start(turns, Thread.start, exit_events))
+    replace(stack, Thread, "join", _stepped_join(turns, Thread.join, exit_events))
     pools: WeakKeyDictionary[Pool, Calls] = WeakKeyDictionary()
     replace(stack, Pool, "submit", _stepped_submit(turns, Pool.submit, pools))
     replace(stack, Pool, "shutdown", _stepped_shutdown(turns, Pool.shutdown, pools))
-    kind = selectors.DefaultSelector
-    replace(stack, kind, "select", _stepped_select(turns, kind.select))
+    selector_class = selectors.DefaultSelector
+    replace(stack, selector_class, "select", _stepped_select(turns, selector_class.select))
 
 
 def _stepped_wait(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Callable[..., bool]:
@@ -65,7 +65,7 @@ def _stepped_wait(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Call
             return False
         baton = TurnLock(scheduler)
         self._waiters.append(baton)
-        held = self._release_save()
+        lock_state = self._release_save()
         try:
             timer = None
             if timeout is not None:
@@ -74,7 +74,7 @@ def _stepped_wait(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Call
             if timer is not None:
                 timer.cancel()
         finally:
-            self._acquire_restore(held)
+            self._acquire_restore(lock_state)
             is_notified = baton not in self._waiters
             if not is_notified:
                 self._waiters.remove(baton)
@@ -86,13 +86,13 @@ def _stepped_wait(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Call
 def _stepped_start(
     scheduler: ThreadScheduler,
     real: Callable[..., None],
-    ended: WeakKeyDictionary[Thread, threading.Event],
+    exit_events: WeakKeyDictionary[Thread, threading.Event],
 ) -> Callable[..., None]:
     def start(self: Thread) -> None:
         if not scheduler.is_simulated_thread() or not _joins_simulation(self):
-            _outside(scheduler, partial(real, self))
+            _start_in_real_time(scheduler, partial(real, self))
             return
-        run, baton, over = self.run, scheduler.new_thread(), threading.Event()
+        run, baton, exited = self.run, scheduler.new_thread(), threading.Event()
         variables = contextvars.Context()
         variables.run(PROCESS.set, PROCESS.get())
         variables.run(SEES_SKIPPED_TIME.set, SEES_SKIPPED_TIME.get())
@@ -103,13 +103,13 @@ def _stepped_start(
                     with suppress(ThreadStopped):
                         variables.run(run)
             finally:
-                over.set()
+                exited.set()
                 scheduler.end()
 
         # This must be a bound method, because tracers such as Sentry wrap its function.
         self.run = MethodType(run_scheduled, self)  # type: ignore[method-assign]
-        _outside(scheduler, partial(real, self))
-        ended[self] = over
+        _start_in_real_time(scheduler, partial(real, self))
+        exit_events[self] = exited
         if scheduler.is_stepped():
             baton.release()
         else:
@@ -118,7 +118,7 @@ def _stepped_start(
     return start
 
 
-def _outside(scheduler: ThreadScheduler, begin: Callable[[], None]) -> None:
+def _start_in_real_time(scheduler: ThreadScheduler, begin: Callable[[], None]) -> None:
     """Calls `begin` to start a thread, and lets the caller wait for that start in real time. This
     cannot deadlock, because a new thread signals that it has started before it waits for its
     turn."""
@@ -138,18 +138,18 @@ def _joins_simulation(thread: Thread) -> bool:
     if isinstance(thread, PoolThread):
         return True
     code = getattr(getattr(thread, "_target", None) or type(thread).run, "__code__", None)
-    is_of_library = thread.daemon and "site-packages" in getattr(code, "co_filename", "")
-    return SEES_SKIPPED_TIME.get() and not isinstance(thread, JobThread) and not is_of_library
+    is_library_thread = thread.daemon and "site-packages" in getattr(code, "co_filename", "")
+    return SEES_SKIPPED_TIME.get() and not isinstance(thread, JobThread) and not is_library_thread
 
 
 def _stepped_join(
     scheduler: ThreadScheduler,
     real: Callable[..., None],
-    ended: WeakKeyDictionary[Thread, threading.Event],
+    exit_events: WeakKeyDictionary[Thread, threading.Event],
 ) -> Callable[..., None]:
     def join(self: Thread, timeout: float | None = None) -> None:
-        over = ended.get(self)
-        if over is None or not scheduler.is_simulated_thread() or over.wait(timeout):
+        exited = exit_events.get(self)
+        if exited is None or not scheduler.is_simulated_thread() or exited.wait(timeout):
             real(self, timeout)
 
     return join
@@ -164,10 +164,10 @@ class Calls:
 
     def __init__(self, pool: Any) -> None:
         if hasattr(pool, "_create_worker_context"):  # from Python 3.14 on
-            self._pool = pool._create_worker_context().initialize, ()
+            self._initializer_and_args = pool._create_worker_context().initialize, ()
         else:
-            self._pool = pool._initializer, pool._initargs
-        self._free = pool._max_workers
+            self._initializer_and_args = pool._initializer, pool._initargs
+        self._free_threads = pool._max_workers
         self._waiting: deque[Call] = deque()
         self.pending: set[concurrent.futures.Future[Any]] = set()
 
@@ -176,28 +176,28 @@ class Calls:
         self.pending.add(future)
         future.add_done_callback(self.pending.discard)
         self._waiting.append((future, call, PROCESS.get()))
-        if self._free:
-            self._free -= 1
+        if self._free_threads:
+            self._free_threads -= 1
             # The thread must start even if the caller is killed first.
             call_as(None, PoolThread(target=self._work, daemon=True).start)
         return future
 
     def _work(self) -> None:
-        begin, arguments = self._pool
+        initializer, arguments = self._initializer_and_args
         try:
-            if begin is not None:
-                begin(*arguments)
+            if initializer is not None:
+                initializer(*arguments)
             while self._waiting:
                 future, call, process = self._waiting.popleft()
                 if process is not None and process.is_dead:
                     future.cancel()
                 if future.set_running_or_notify_cancel():
-                    _answer(future, call, process)
+                    _run_call(future, call, process)
         finally:
-            self._free += 1
+            self._free_threads += 1
 
 
-def _answer(
+def _run_call(
     future: concurrent.futures.Future[Any], call: Callable[[], Any], process: Process | None
 ) -> None:
     try:
@@ -232,12 +232,14 @@ def _stepped_shutdown(
     scheduler: ThreadScheduler, real: Callable[..., None], pools: WeakKeyDictionary[Pool, Calls]
 ) -> Callable[..., None]:
     def shutdown(self: Pool, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        left = [*pools[self].pending] if self in pools and scheduler.is_simulated_thread() else []
+        pending = (
+            [*pools[self].pending] if self in pools and scheduler.is_simulated_thread() else []
+        )
         if cancel_futures:
-            for future in left:
+            for future in pending:
                 future.cancel()
         if wait:
-            concurrent.futures.wait(left)
+            concurrent.futures.wait(pending)
         real(self, wait, cancel_futures=cancel_futures)
 
     return shutdown

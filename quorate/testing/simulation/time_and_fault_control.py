@@ -99,11 +99,11 @@ class World:
 
     async def settle(self, timeout: Duration = "365d") -> None:
         """Runs until no job is running or waiting. Raises TimeoutError after `timeout`."""
-        until, pause_s = self._loop.time() + to_seconds(timeout), 0.1
-        while left := self._live_job_count():
-            if self._loop.time() > until:
+        deadline, pause_s = self._loop.time() + to_seconds(timeout), 0.1
+        while live_count := self._live_job_count():
+            if self._loop.time() > deadline:
                 raise TimeoutError(
-                    f"the simulation timed out: {left} jobs have not ended by "
+                    f"the simulation timed out: {live_count} jobs have not ended by "
                     f"{self.now:%Y-%m-%d %H:%M}"
                 )
             await asyncio.sleep(pause_s)
@@ -156,17 +156,17 @@ class World:
             self._begin_period(name, seconds)
 
     def _begin_period(self, name: str, seconds: float) -> None:
-        strike = getattr(self, name)
-        self.cluster.later(self._rng.uniform(0, seconds), self._arm_fault, strike)
+        fault = getattr(self, name)
+        self.cluster.later(self._rng.uniform(0, seconds), self._arm_fault, fault)
         self.cluster.later(seconds, self._begin_period, name, seconds)
 
-    def _arm_fault(self, strike: Callable[[], None]) -> None:
-        self._pending_faults.append(strike)
+    def _arm_fault(self, fault: Callable[[], None]) -> None:
+        self._pending_faults.append(fault)
         self.cluster.ledger.faults_expected += 1
 
-    def _inject_fault(self, strike: Callable[[], None]) -> None:
+    def _inject_fault(self, fault: Callable[[], None]) -> None:
         self.cluster.ledger.faults_expected -= 1
-        strike()
+        fault()
 
     # -- what happens ----------------------------------------------------------------------------
 
@@ -179,19 +179,19 @@ class World:
         for job in effects.jobs_assigned:
             self.tell(f"{job.spec_row.spec.name} {job.id} begins, attempt {job.attempt}")
         for finished in effects.jobs_finished:
-            past = _past(finished)
-            self.jobs.append(past)
-            why = f": {past.error_type} {past.error_message}" if past.error_type else ""
-            self.tell(f"{past.name} {past.id} {past.status}{why}")
-        if ended := len(effects.jobs_finished):
-            launched = sum(bool(past.schedule_id) for past in self.jobs[-ended:])
+            past_job = _to_past_job(finished)
+            self.jobs.append(past_job)
+            why = f": {past_job.error_type} {past_job.error_message}" if past_job.error_type else ""
+            self.tell(f"{past_job.name} {past_job.id} {past_job.status}{why}")
+        if finished_count := len(effects.jobs_finished):
+            launched = sum(bool(past_job.schedule_id) for past_job in self.jobs[-finished_count:])
             self.pace.check(self.jobs, launched)
         if effects.jobs_assigned and self._pending_faults:
-            for strike in self._pending_faults:
+            for fault in self._pending_faults:
                 self.cluster.later(
                     self._rng.uniform(0, self._rng.choice(FAULT_DELAYS_S)),
                     self._inject_fault,
-                    strike,
+                    fault,
                 )
             self._pending_faults.clear()
 
@@ -204,7 +204,7 @@ class World:
 FAULTS = ("kill_worker", "kill_leader", "cut_leader")
 
 
-def _past(finished: Finished) -> PastJob:
+def _to_past_job(finished: Finished) -> PastJob:
     job, extra = finished.job, finished.job.extra
     raw, _ = split_origin(job.payload)
     return PastJob(
@@ -253,8 +253,8 @@ async def simulate(
         stack.callback(cluster.close)
         stack.callback(app.use_nodes, app.nodes)
         app.use_nodes(cluster.urls)
-        own: Any = OwnLoop(loop)
-        app.sync_parts = lambda: (app.client, own)  # type: ignore[method-assign]
+        inline_loop: Any = OwnLoop(loop)
+        app.sync_parts = lambda: (app.client, inline_loop)  # type: ignore[method-assign]
         stack.callback(delattr, app, "sync_parts")
         client = app.client
         try:
@@ -282,35 +282,37 @@ class LaunchRateGuard:
         self._loop = loop
         self._jobs_max = jobs_max
         self._stop = stop
-        self._seen = 0
-        self._begun_s = self._left_s = 0.0
+        self._launched_count = 0
+        self._started_s = self._run_duration_s = 0.0
 
     def begin(self, seconds: float) -> None:
         """Starts measuring a run of this many simulated seconds."""
-        self._seen, self._begun_s, self._left_s = 0, self._loop.time(), seconds
+        self._launched_count, self._started_s, self._run_duration_s = 0, self._loop.time(), seconds
 
     def check(self, jobs: Sequence[PastJob], launched: int) -> None:
         """Stops the simulation if the number of jobs exceeds `jobs_max` or is predicted to. `jobs`
         are all finished jobs, and `launched` counts the scheduled jobs that have just finished."""
         if len(jobs) > self._jobs_max:
-            (most, count), *_ = Counter(map(_source, jobs)).most_common(1)
-            problem = f"more than {self._jobs_max:,} jobs have ended, {count:,} of them {most}"
+            (top_source, count), *_ = Counter(map(_source, jobs)).most_common(1)
+            problem = (
+                f"more than {self._jobs_max:,} jobs have ended, {count:,} of them {top_source}"
+            )
             self._stop(f"{problem}: {JOBS_MAX_ADVICE}")
-        if not self._left_s:
+        if not self._run_duration_s:
             return
         clock = self._loop.clock
-        lived_s = clock.awake_s + clock.leapt_s - self._begun_s
-        self._seen += launched
-        if lived_s < DAY_S and self._seen < SEEN_MAX:
+        elapsed_s = clock.awake_s + clock.leapt_s - self._started_s
+        self._launched_count += launched
+        if elapsed_s < DAY_S and self._launched_count < SEEN_MAX:
             return
-        expected = round((self._seen - 1) * self._left_s / max(lived_s, 1.0))
+        expected = round((self._launched_count - 1) * self._run_duration_s / max(elapsed_s, 1.0))
         if expected > self._jobs_max:
-            days = round(self._left_s / DAY_S)
+            days = round(self._run_duration_s / DAY_S)
             self._stop(
                 f"schedules would launch about {expected:,} jobs within these {days} days, and "
                 f"jobs_max is {self._jobs_max:,}: {JOBS_MAX_ADVICE}"
             )
-        self._left_s = 0.0  # Extrapolate only once per run.
+        self._run_duration_s = 0.0  # Extrapolate only once per run.
 
 
 def _source(job: PastJob) -> str:

@@ -79,7 +79,7 @@ class SimulatedWorker(Worker):
     make_watchdog = NoWatchdog  # type: ignore[assignment]
     make_runner = SimulatedRunner
     _reports_usage = False  # Real measurements would make a simulation nondeterministic.
-    runner: SimulatedRunner | None
+    _runner: SimulatedRunner | None
 
     def __init__(
         self, app: Scheduler, process: Process, turns: ThreadScheduler, slots: int
@@ -101,11 +101,13 @@ class SimulatedWorker(Worker):
         """Creates executors that run every kind of task inside the simulation."""
         simulate = Simulate(tools)
         simulate._random = random.Random(random.random())
-        table: dict[str, Executor] = {"simulate": simulate, "http": Http(tools)}
+        executors: dict[str, Executor] = {"simulate": simulate, "http": Http(tools)}
         for task in tasks:
             is_async = inspect.iscoroutinefunction(task.function)
-            kind = AsyncFunction if is_async else ThreadFunction
-            executor = Batched(task, tools) if task.batch is not None else kind(task, tools)
+            executor_class = AsyncFunction if is_async else ThreadFunction
+            executor = (
+                Batched(task, tools) if task.batch is not None else executor_class(task, tools)
+            )
             executor.repeats = task.repeats
-            table[task.name] = executor
-        return table
+            executors[task.name] = executor
+        return executors

@@ -48,7 +48,7 @@ class Offer(Struct):
     tasks: Annotated[list[Annotated[str, LABEL]], Meta(max_length=10_000)] = []
     labels: Annotated[dict[str, str], Meta(max_length=100)] = {}
     worker_id: str | None = None
-    running: Raw = Raw(b"\x90")  # Decoded later by `held_in_parts`.
+    running: Raw = Raw(b"\x90")  # Decoded later by `decode_running_attempts`.
     speaks: Annotated[list[str], Meta(max_length=100)] = []
 
 

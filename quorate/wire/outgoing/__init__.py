@@ -88,22 +88,22 @@ class Outgoing:
         """
         timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
         try:
-            async with self._open().request(
+            async with self._get_session().request(
                 method,
                 as_written(url),
                 data=data,
                 headers=headers,
                 timeout=timeout,
                 allow_redirects=follows,
-            ) as answer:
-                body = await _read(answer, bytes_max)
+            ) as response:
+                body = await _read_body(response, bytes_max)
                 return Answer(
-                    answer.status,
-                    answer.headers,
-                    answer.content_type,
+                    response.status,
+                    response.headers,
+                    response.content_type,
                     body[:bytes_max],
                     len(body) > bytes_max,
-                    answer.charset or "utf-8",
+                    response.charset or "utf-8",
                 )
         except aiohttp.TooManyRedirects as error:
             raise NotAllowed(
@@ -115,8 +115,8 @@ class Outgoing:
         except ValueError as error:
             raise NotAllowed(f"the request is not valid: {error}") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            kind = NotReadable if _has_answered(error) else NotAnswered
-            raise kind(_describe(error)) from error
+            error_class = NotReadable if _is_response_error(error) else NotAnswered
+            raise error_class(_describe(error)) from error
 
     async def close(self) -> None:
         """Closes the session. The next `send` opens a new one."""
@@ -124,7 +124,7 @@ class Outgoing:
         if session is not None:
             await session.close()
 
-    def _open(self) -> aiohttp.ClientSession:
+    def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None:
             connector = aiohttp.TCPConnector(
                 limit=0, resolver=self._resolver, socket_factory=self._socket
@@ -132,12 +132,12 @@ class Outgoing:
             self._session = aiohttp.ClientSession(
                 cookie_jar=aiohttp.DummyCookieJar(),
                 connector=connector,
-                trace_configs=[_redirects()],
-                middlewares=(self._each,),
+                trace_configs=[_redirect_guard()],
+                middlewares=(self._apply_rules,),
             )
         return self._session
 
-    async def _each(
+    async def _apply_rules(
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
         """Applies the proxy and address rules to the request and each redirect, as middleware."""
@@ -166,11 +166,11 @@ class Outgoing:
             f"address; the allowed addresses are: {self._rules}"
         )
 
-    def _socket(self, found: aiohttp.AddrInfoType) -> socket.socket:
+    def _socket(self, address_info: aiohttp.AddrInfoType) -> socket.socket:
         """Checks an address and creates its socket. This also covers IP literals, which bypass the
         resolver."""
-        family, kind, protocol, _, place = found
-        refused, address = _REFUSED.get(), str(place[0])
+        family, kind, protocol, _, socket_address = address_info
+        refused, address = _REFUSED.get(), str(socket_address[0])
         if refused is not None and not self._rules.allow(address):
             refused.append(address)
             raise PermissionError(
@@ -179,14 +179,14 @@ class Outgoing:
         return socket.socket(family, kind, protocol)
 
 
-async def _read(answer: aiohttp.ClientResponse, bytes_max: int) -> bytes:
+async def _read_body(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
     """Reads at most `bytes_max + 1` bytes of the body, and drops the connection if there is
     more."""
     body = bytearray()
-    async for chunk in answer.content.iter_any():
+    async for chunk in response.content.iter_any():
         body += chunk
         if len(body) > bytes_max:
-            answer.close()
+            response.close()
             break
     return bytes(body[: bytes_max + 1])
 
@@ -197,7 +197,7 @@ def _describe(error: Exception) -> str:
     return " ".join(text.split()) or type(error).__name__
 
 
-def _has_answered(error: Exception) -> bool:
+def _is_response_error(error: Exception) -> bool:
     """Returns whether the error is about a received response instead of the network."""
     if isinstance(error, aiohttp.ClientPayloadError):  # The body is truncated or wrongly encoded.
         return isinstance(error.__cause__, ContentEncodingError)
@@ -205,19 +205,19 @@ def _has_answered(error: Exception) -> bool:
     return is_response and not isinstance(error, aiohttp.ClientHttpProxyError)
 
 
-def _redirects() -> aiohttp.TraceConfig:
+def _redirect_guard() -> aiohttp.TraceConfig:
     """Returns a hook that refuses 301 and 302 for methods other than GET and HEAD, which clients
     may turn into a GET (RFC 9110 15.4.2). 307 and 308 keep the method and are followed."""
 
     async def refuse(
         session: Any, context: Any, redirect: aiohttp.TraceRequestRedirectParams
     ) -> None:
-        answer, method = redirect.response, redirect.method.upper()
-        if answer.status in (301, 302) and method not in ("GET", "HEAD"):
-            place = answer.headers.get("Location", "nowhere")
+        response, method = redirect.response, redirect.method.upper()
+        if response.status in (301, 302) and method not in ("GET", "HEAD"):
+            location = response.headers.get("Location", "nowhere")
             raise NotAllowed(
-                f"the request was redirected with status {answer.status}, which is followed only "
-                f"for GET and HEAD: send it to {place}"
+                f"the request was redirected with status {response.status}, which is followed only "
+                f"for GET and HEAD: send it to {location}"
             )
 
     trace = aiohttp.TraceConfig()

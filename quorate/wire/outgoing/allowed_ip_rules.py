@@ -75,12 +75,12 @@ class AddressRules(NamedTuple):
 
     def allow(self, address: str) -> bool:
         """Returns whether connecting to this IP address is allowed."""
-        place = _meant(ip_address(address))
-        if _is_in(place, self.networks):
+        ip = _unwrap_ipv4(ip_address(address))
+        if _is_in(ip, self.networks):
             return True
-        if not self.scope or _is_in(place, METADATA):
+        if not self.scope or _is_in(ip, METADATA):
             return False
-        return self.scope == "any" or _is_public(place)
+        return self.scope == "any" or _is_public(ip)
 
 
 def literal(host: str) -> str | None:
@@ -95,7 +95,7 @@ def literal(host: str) -> str | None:
         return None
 
 
-def _meant(address: Address) -> Address:
+def _unwrap_ipv4(address: Address) -> Address:
     """Returns the IPv4 address embedded in a mapped or tunnelled IPv6 address, if there is one."""
     if isinstance(address, IPv4Address):
         return address

@@ -13,15 +13,15 @@ CHUNKS_MAX = 10_000  # S3's limit on the parts of one object.
 
 
 def put_file(files: Any, path: Path, target: str) -> None:
-    bounds = {}
+    transfer_options = {}
     if "s3" in files.protocol:
         chunk_bytes = max(CHUNK_BYTES, -(-path.stat().st_size // CHUNKS_MAX))
-        bounds = {"chunksize": chunk_bytes, "max_concurrency": 2}
+        transfer_options = {"chunksize": chunk_bytes, "max_concurrency": 2}
     elif "gs" in files.protocol:
-        bounds = {"chunksize": CHUNK_BYTES}
-    files.put_file(str(path), target, **bounds)
+        transfer_options = {"chunksize": CHUNK_BYTES}
+    files.put_file(str(path), target, **transfer_options)
 
 
 def get_file(files: Any, source: str, path: Path) -> None:
-    bounds = {"max_concurrency": 1} if "s3" in files.protocol else {}
-    files.get_file(source, str(path), **bounds)
+    transfer_options = {"max_concurrency": 1} if "s3" in files.protocol else {}
+    files.get_file(source, str(path), **transfer_options)

@@ -37,15 +37,15 @@ def message(
 ) -> EmailMessage:
     """Builds a mail, safe from header injection. `mail_id` lets recipients detect duplicates."""
     mail = EmailMessage(SMTP)
-    mail["From"], mail["To"] = _line(sender), ", ".join(map(_line, receivers))
-    mail["Subject"], mail["Date"] = _line(subject)[:200], formatdate()
+    mail["From"], mail["To"] = _single_line(sender), ", ".join(map(_single_line, receivers))
+    mail["Subject"], mail["Date"] = _single_line(subject)[:200], formatdate()
     mail["Message-ID"] = f"<{mail_id}@quorate>" if mail_id else make_msgid(domain="quorate")
     mail["Auto-Submitted"] = "auto-generated"
     mail.set_content(text, cte="quoted-printable")  # not every server takes more than ASCII
     return mail
 
 
-def _line(text: str) -> str:
+def _single_line(text: str) -> str:
     return " ".join(text.split())
 
 
@@ -63,25 +63,25 @@ class Delivery:
         taken: Collection[str] = (),
     ) -> None:
         self.taken = [each for each in receivers if each in taken]
-        self._at = server
+        self._server_address = server
         self._sender = sender
         self._remaining = [each for each in receivers if each not in taken]
         self._mail = mail
         self._rules = rules
-        self._line: socket.socket | None = None
-        self._smtp: _Server | None = None
-        self._is_over = False
+        self._socket: socket.socket | None = None
+        self._smtp: _SmtpClient | None = None
+        self._is_aborted = False
 
     def run(self) -> None:
         """Sends the mail, blocking. Raises MailNotSent, whose message never contains the
         password."""
         try:
-            server = self._server()
+            server = self._connect_and_log_in()
         except (smtplib.SMTPException, OSError, ValueError) as error:
             # A connection or login problem is not final, because an operator can fix it.
             raise MailNotSent(f"the mail server cannot be used: {_describe(error)}") from None
         try:
-            self._offer(server)
+            self._send(server)
         except smtplib.SMTPResponseException as error:
             raise MailNotSent(
                 f"the mail server said {_describe(error)}", error.smtp_code >= 500
@@ -95,48 +95,52 @@ class Delivery:
 
     def give_up(self) -> None:
         """Aborts `run` from another thread, by shutting down its sockets."""
-        self._is_over = True
+        self._is_aborted = True
         # After STARTTLS the socket is a different object.
-        for line in (self._line, None if self._smtp is None else self._smtp.sock):
-            if line is not None:
+        for connection in (self._socket, None if self._smtp is None else self._smtp.sock):
+            if connection is not None:
                 with suppress(OSError):  # it is closed already
-                    line.shutdown(socket.SHUT_RDWR)
+                    connection.shutdown(socket.SHUT_RDWR)
 
-    def _server(self) -> _Server:
+    def _connect_and_log_in(self) -> _SmtpClient:
         """Connects to the first address that responds, and logs in."""
-        at, troubles = self._at, []
-        port = at.port or (SAFE_PORT if at.is_safe else PORT)
-        for address in _addresses(at.host, port, self._rules):
+        mail_address, errors = self._server_address, []
+        port = mail_address.port or (SAFE_PORT if mail_address.is_safe else PORT)
+        for address in _allowed_addresses(mail_address.host, port, self._rules):
             try:
-                server = self._greeted(address, port)
+                server = self._connect(address, port)
             except (smtplib.SMTPException, OSError) as error:
-                troubles.append(f"{address}: {_describe(error)}")
+                errors.append(f"{address}: {_describe(error)}")
                 continue
             self._smtp = server
             try:
-                server.sign_on(at.user, at.password)
+                server.sign_on(mail_address.user, mail_address.password)
             except BaseException:
                 server.close()
                 raise
             return server
-        raise OSError("; ".join(troubles))
+        raise OSError("; ".join(errors))
 
-    def _greeted(self, address: str, port: int) -> _Server:
-        if self._is_over:
+    def _connect(self, address: str, port: int) -> _SmtpClient:
+        if self._is_aborted:
             raise TimeoutError("the delivery of the mail timed out")
-        line: socket.socket = socket.create_connection((address, port), CONNECT_SECONDS)
-        self._line = line
+        connection: socket.socket = socket.create_connection((address, port), CONNECT_SECONDS)
+        self._socket = connection
         try:
-            line.settimeout(ANSWER_SECONDS)
-            host, is_here = self._at.host, _is_local(line)
-            if self._at.is_safe:
-                self._line = line = _context(is_here).wrap_socket(line, server_hostname=host)
-            return _Server(host, line, is_safe=self._at.is_safe, is_here=is_here)
+            connection.settimeout(ANSWER_SECONDS)
+            host, is_local = self._server_address.host, _is_local(connection)
+            if self._server_address.is_safe:
+                self._socket = connection = _tls_context(is_local).wrap_socket(
+                    connection, server_hostname=host
+                )
+            return _SmtpClient(
+                host, connection, is_safe=self._server_address.is_safe, is_here=is_local
+            )
         except BaseException:
-            line.close()
+            connection.close()
             raise
 
-    def _offer(self, server: _Server) -> None:
+    def _send(self, server: _SmtpClient) -> None:
         """Sends the mail to the remaining recipients. Refusing one does not affect the others."""
         code, reply = server.mail(self._sender)
         if code not in TAKEN:
@@ -147,11 +151,11 @@ class Delivery:
             if code in TAKEN:
                 accepted.append(receiver)
             else:
-                refused[receiver] = (code, f"{code} {_text(reply)}")
+                refused[receiver] = (code, f"{code} {_reply_text(reply)}")
         if accepted:
-            line = server.sock
-            assert line is not None
-            line.settimeout(TAKE_SECONDS)
+            connection = server.sock
+            assert connection is not None
+            connection.settimeout(TAKE_SECONDS)
             code, reply = server.data(self._mail.as_bytes())
             if code not in TAKEN:
                 raise smtplib.SMTPDataError(code, reply)
@@ -165,10 +169,10 @@ class Delivery:
             raise MailNotSent(f"the mail server refuses {details}{others}", is_final)
 
 
-def _addresses(host: str, port: int, rules: AddressRules) -> list[str]:
+def _allowed_addresses(host: str, port: int, rules: AddressRules) -> list[str]:
     """Resolves `host` to its allowed addresses. Raises MailNotSent if there are none."""
-    found = [str(each[4][0]) for each in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
-    allowed = [address for address in dict.fromkeys(found) if rules.allow(address)]
+    resolved = [str(each[4][0]) for each in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+    allowed = [address for address in dict.fromkeys(resolved) if rules.allow(address)]
     if not allowed:
         raise MailNotSent(
             f"the mail server {host} does not resolve to an allowed address; the node setting "
@@ -177,28 +181,28 @@ def _addresses(host: str, port: int, rules: AddressRules) -> list[str]:
     return allowed
 
 
-def _is_local(line: socket.socket) -> bool:
+def _is_local(connection: socket.socket) -> bool:
     """Returns whether the socket is connected to this machine, and so cannot be intercepted."""
-    own, other = line.getsockname()[0], line.getpeername()[0]
-    return bool(own == other) or other.startswith("127.")
+    local_address, peer_address = connection.getsockname()[0], connection.getpeername()[0]
+    return bool(local_address == peer_address) or peer_address.startswith("127.")
 
 
-def _context(is_here: bool) -> ssl.SSLContext:
+def _tls_context(is_local: bool) -> ssl.SSLContext:
     context = ssl.create_default_context()
-    if is_here:  # Local mail servers usually have self-signed certificates.
+    if is_local:  # Local mail servers usually have self-signed certificates.
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
 
 
 def _describe(error: Exception) -> str:
     if isinstance(error, smtplib.SMTPResponseException):
-        return f"{error.smtp_code} {_text(error.smtp_error)}"
+        return f"{error.smtp_code} {_reply_text(error.smtp_error)}"
     return str(error) or type(error).__name__
 
 
-def _text(reply: bytes | str) -> str:
+def _reply_text(reply: bytes | str) -> str:
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
-    return f"{_line(text):.300}"
+    return f"{_single_line(text):.300}"
 
 
 class _Utf8(str):
@@ -208,26 +212,28 @@ class _Utf8(str):
         return super().encode("utf-8", errors)
 
 
-class _Server(smtplib.SMTP):
+class _SmtpClient(smtplib.SMTP):
     """An SMTP client on an existing socket, whose address the caller has already checked."""
 
-    def __init__(self, host: str, line: socket.socket, *, is_safe: bool, is_here: bool) -> None:
+    def __init__(
+        self, host: str, connection: socket.socket, *, is_safe: bool, is_here: bool
+    ) -> None:
         super().__init__(timeout=ANSWER_SECONDS)
         self._host = host  # The name for certificate verification.
-        self._is_safe, self._is_local = is_safe, is_here
-        self.sock, self.file = line, None
+        self._is_tls, self._is_local = is_safe, is_here
+        self.sock, self.file = connection, None
         code, reply = self.getreply()
         if code != 220:
             raise smtplib.SMTPConnectError(code, reply)
         self.ehlo_or_helo_if_needed()
 
     def sign_on(self, user: str, password: str) -> None:
-        if not self._is_safe and self.has_extn("starttls"):
-            self.starttls(context=_context(self._is_local))
+        if not self._is_tls and self.has_extn("starttls"):
+            self.starttls(context=_tls_context(self._is_local))
             self.ehlo_or_helo_if_needed()
-            self._is_safe = True
+            self._is_tls = True
         if user:
-            if not self._is_safe and not self._is_local:
+            if not self._is_tls and not self._is_local:
                 raise ValueError(
                     "the mail server offers no encryption, so the password would be sent in "
                     "plain text"

@@ -13,7 +13,7 @@ _UNITS = {
     604800.0: ("w", "wk", "wks", "week", "weeks"),
 }
 _SECONDS = {name: seconds for seconds, names in _UNITS.items() for name in names}
-_LONG = ("mo", "mon", "month", "months", "y", "yr", "yrs", "year", "years")
+_CALENDAR_UNITS = ("mo", "mon", "month", "months", "y", "yr", "yrs", "year", "years")
 
 _NUMBER = r"\d+(?:\.\d*)?|\.\d+"
 _PART = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*", re.IGNORECASE)
@@ -45,20 +45,20 @@ def parse_duration(text: str) -> float:
             raise ValueError(f"cannot read {text!r} as a duration: {NO_LENGTH}")
         return sum(count * unit for count, unit in zip(rest, _ISO_SECONDS, strict=True))
     if not _DURATION.fullmatch(stripped):
-        raise _unreadable(text)
+        raise _parse_error(text)
     parts = _PART.findall(stripped)
     units = [unit.lower() for _, unit in parts]
-    if any(unit in _LONG for unit in units):
+    if any(unit in _CALENDAR_UNITS for unit in units):
         raise ValueError(f"cannot read {text!r} as a duration: {NO_LENGTH}")
     if not all(unit in _SECONDS for unit in units):
-        raise _unreadable(text)
+        raise _parse_error(text)
     # An upper-case M means minutes only next to hours or seconds, as in 1H30M.
     if any(unit == "M" for _, unit in parts) and not {"h", "s"} & set(units):
         raise ValueError(f"the duration {text!r} may be minutes or months: write 5min, or days")
     return sum(float(count) * _SECONDS[unit] for (count, _), unit in zip(parts, units, strict=True))
 
 
-def _unreadable(text: str) -> ValueError:
+def _parse_error(text: str) -> ValueError:
     return ValueError(
         f"cannot read {text!r} as a duration; write seconds, '90s', '5min', '1h30m' or 'PT15M'"
     )

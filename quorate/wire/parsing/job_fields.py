@@ -24,8 +24,10 @@ YEAR_SECONDS = 31_536_000.0
 
 # Printable text without surrounding spaces. `check_label` in the API enforces this, even in rare
 # Unicode cases. The pattern is only for the schema, because matching it would slow down every job.
-_UNSEEN = r"\x00-\x1f\x7f-\xa0\xad\u2000-\u200b\u200e\u200f\u2028-\u202f\u205f-\u206f\u3000\ufeff"
-PRINTABLE = rf"^[^ {_UNSEEN}]([^{_UNSEEN}]*[^ {_UNSEEN}])?$"
+_INVISIBLE = (
+    r"\x00-\x1f\x7f-\xa0\xad\u2000-\u200b\u200e\u200f\u2028-\u202f\u205f-\u206f\u3000\ufeff"
+)
+PRINTABLE = rf"^[^ {_INVISIBLE}]([^{_INVISIBLE}]*[^ {_INVISIBLE}])?$"
 
 Label = Annotated[str, Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX)]
 # A name for use in URLs. It must need no escaping, because % ends a line in a crontab.
@@ -169,13 +171,16 @@ def work(*instead: str) -> Rule:
             return "/name", "this field is required"
         return None
 
-    none = dict.fromkeys(instead, NULL)
-    ways = [
-        {"required": ["name"], "properties": {"command": NULL, **none}},
-        {"required": ["command"], "properties": {"command": GIVEN, "payload": ABSENT, **none}},
+    null_fields = dict.fromkeys(instead, NULL)
+    alternatives = [
+        {"required": ["name"], "properties": {"command": NULL, **null_fields}},
+        {
+            "required": ["command"],
+            "properties": {"command": GIVEN, "payload": ABSENT, **null_fields},
+        },
         *({"required": [name], "properties": {name: GIVEN}} for name in instead),
     ]
-    return Rule(broken, lambda kind: {"anyOf": ways})
+    return Rule(broken, lambda kind: {"anyOf": alternatives})
 
 
 class RetryRequest(Struct, forbid_unknown_fields=True, frozen=True, gc=False):

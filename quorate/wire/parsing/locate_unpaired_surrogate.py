@@ -16,7 +16,7 @@ HALF_CHARACTER = (
 )
 BODY_BYTES_MAX = 1 << 20  # Searching a larger body would block the event loop for too long.
 
-_HALF = re.compile("[\ud800-\udfff]")  # `json` joins whole pairs
+_UNPAIRED_SURROGATE = re.compile("[\ud800-\udfff]")  # `json` joins whole pairs
 
 
 def find_half(raw: bytes) -> list[str] | None:
@@ -24,23 +24,23 @@ def find_half(raw: bytes) -> list[str] | None:
     if len(raw) > BODY_BYTES_MAX or b"\\ud" not in raw.lower():
         return None
     try:
-        return _steps(json.loads(raw))
+        return _path_to_surrogate(json.loads(raw))
     except (ValueError, RecursionError):
         return None
 
 
-def _steps(value: Any) -> list[str] | None:
+def _path_to_surrogate(value: Any) -> list[str] | None:
     if isinstance(value, str):
-        return [] if _HALF.search(value) else None
+        return [] if _UNPAIRED_SURROGATE.search(value) else None
     if isinstance(value, list):
         value = dict(enumerate(value))
     if not isinstance(value, dict):
         return None
     for key, inner in value.items():
         name = str(key)
-        if _HALF.search(name):
+        if _UNPAIRED_SURROGATE.search(name):
             return []  # The key cannot be printed, so point at its object.
-        below = _steps(inner)
-        if below is not None:
-            return [name, *below]
+        subpath = _path_to_surrogate(inner)
+        if subpath is not None:
+            return [name, *subpath]
     return None

@@ -21,24 +21,24 @@ def added(before: str, now: str) -> str:
 def place(text: str) -> str:
     """Returns a cursor for the current end of `text`, made of its length and a checksum.
     `added_since` takes the cursor to find what was appended later."""
-    return f"{len(text)}.{_sum(text, len(text), len(text)):x}"
+    return f"{len(text)}.{_checksum(text, len(text), len(text)):x}"
 
 
 def added_since(known: str, now: str) -> str:
     """Returns the part of `now` that follows the cursor `known`, which comes from `place`. Returns
     all of `now` if that position is not found."""
-    length, _, tail = known.partition(".")
+    length, _, checksum_text = known.partition(".")
     try:
-        size, wanted = int(length), int(tail, 16)
+        size, expected_checksum = int(length), int(checksum_text, 16)
     except ValueError:
         return now
-    if size <= len(now) and _sum(now, size, size) == wanted:
+    if size <= len(now) and _checksum(now, size, size) == expected_checksum:
         return now[size:]
     ends = (*(found.start() for found in re.finditer("\n", now)), len(now))
-    return next((now[end:] for end in ends if _sum(now, end, size) == wanted), now)
+    return next((now[end:] for end in ends if _checksum(now, end, size) == expected_checksum), now)
 
 
-def _sum(text: str, end: int, size: int) -> int:
+def _checksum(text: str, end: int, size: int) -> int:
     """Returns the checksum of up to TAIL_CHARS characters before `end`, which identifies a position
     in the text. `size` is the text's length when the cursor was made."""
     tail = text[max(end - min(size, TAIL_CHARS), 0) : end]

@@ -10,8 +10,8 @@ BODY_NESTED_MAX = 900  # For a whole request. Some Python versions decode no mor
 SHALLOW_BYTES = 2 * NESTED_MAX  # A text this short cannot be too deep.
 STRETCH = 64  # The number of brackets that are counted at once.
 
-_MARKS = bytes.maketrans(b"{}", b"[]")
-_OTHERS = bytes(set(range(256)) - set(b'[]{}"'))
+_BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
+_IGNORED_BYTES = bytes(set(range(256)) - set(b'[]{}"'))
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
@@ -50,5 +50,5 @@ def _brackets(text: bytes) -> bytes:
     """Returns the brackets and braces outside of strings, all converted to square brackets."""
     if b"\\" in text:
         text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
-    marks = text.translate(_MARKS, _OTHERS).replace(b'""', b"")
+    marks = text.translate(_BRACES_TO_BRACKETS, _IGNORED_BYTES).replace(b'""', b"")
     return b"".join(marks.split(b'"')[::2]) if b'"' in marks else marks

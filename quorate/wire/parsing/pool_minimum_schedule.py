@@ -43,8 +43,8 @@ class Minimums(NamedTuple):
     def at(self, now: datetime, lead_seconds: float = 0) -> int:
         """Returns the minimum at this time. A period applies `lead_seconds` early, so that its
         workers are ready when it starts. Where periods overlap, the largest minimum applies."""
-        ahead = (*range(0, round(lead_seconds), 60), lead_seconds)
-        times = [(now + timedelta(seconds=each)).astimezone(self.zone) for each in ahead]
+        offsets = (*range(0, round(lead_seconds), 60), lead_seconds)
+        times = [(now + timedelta(seconds=each)).astimezone(self.zone) for each in offsets]
         return max((p.workers for p in self.periods if any(map(p.covers, times))), default=0)
 
 
@@ -62,18 +62,18 @@ def parse_minimums(texts: Iterable[str], timezone: str | None = None) -> Minimum
 
 
 def _period(text: str) -> Period:
-    found = _PERIOD.fullmatch(" ".join(text.lower().split()))
-    if found is None:
+    match = _PERIOD.fullmatch(" ".join(text.lower().split()))
+    if match is None:
         raise ValueError(
             f"cannot read the minimum {text!r:.100}: write optional days, a period and a number of "
             "workers, such as 'mon-fri 08:00-18:00=5' or '22:00-06:00=2'"
         )
-    start, end, workers = _minute(found[2]), _minute(found[3]), int(found[4])
+    start, end, workers = _minute(match[2]), _minute(match[3]), int(match[4])
     if start == end:
         raise ValueError(f"the period in {text!r:.100} is empty: write 00:00-24:00 for a whole day")
     if workers > WORKERS_MAX:
         raise ValueError(f"the minimum {text!r:.100} is above the limit of {WORKERS_MAX} workers")
-    return Period(_days(found[1] or "mon-sun"), start, end, workers)
+    return Period(_days(match[1] or "mon-sun"), start, end, workers)
 
 
 def _minute(text: str) -> int:

@@ -17,10 +17,10 @@ _PRICE = re.compile(r"(\d{1,5})(?:\.(\d{1,6}))?/h", re.ASCII)
 
 def micros_of(text: str) -> int | None:
     """Parses an hourly price to millionths. Returns None if it is invalid."""
-    found = _PRICE.fullmatch(text)
-    if found is None:
+    match = _PRICE.fullmatch(text)
+    if match is None:
         return None
-    micros = int(found[1]) * 1_000_000 + int((found[2] or "").ljust(6, "0"))
+    micros = int(match[1]) * 1_000_000 + int((match[2] or "").ljust(6, "0"))
     return micros if micros <= PRICE_MAX * 1_000_000 else None
 
 

@@ -31,10 +31,10 @@ VERBATIM = "verbatim"
 MARKER = re.compile(r"[A-Za-z0-9_-]{16,64}")
 MARKER_RULE = "16 to 64 letters, digits, - and _, chosen at random"
 
-_PAYLOADS = frozenset(("payload", "payload_merge", "each"))
-_DATA = frozenset(("output", "state", "value", "metadata"))  # names inside them mean nothing
+_PAYLOAD_FIELDS = frozenset(("payload", "payload_merge", "each"))
+_DATA_FIELDS = frozenset(("output", "state", "value", "metadata"))  # names inside them mean nothing
 # These fields are decoded and encoded again, so a reference in them would turn into text.
-_REFUSED = {
+_REFUSED_FIELDS = {
     "command": "a secret cannot be used in the `command` shorthand: submit the task `command` with "
     'a payload such as {"command": "...", "env": {"KEY": <the secret>}}',
     "parameters": "a secret cannot be a parameter of a template: put it into its payload",
@@ -57,9 +57,9 @@ def _pattern(marker: str) -> re.Pattern[bytes]:
     return re.compile(rf"\{{secret:({NAME}):{marker}\}}([A-Za-z0-9_-]?)".encode())
 
 
-def _spelled(text: bytes, marker: str, start: bytes) -> bytes:
-    def spell(found: re.Match[bytes]) -> bytes:
-        return start + found[1] + (rb"\u%04x" % found[2][0] if found[2] else b"")
+def _rewrite_references(text: bytes, marker: str, prefix: bytes) -> bytes:
+    def spell(match: re.Match[bytes]) -> bytes:
+        return prefix + match[1] + (rb"\u%04x" % match[2][0] if match[2] else b"")
 
     return _pattern(marker).sub(spell, text)
 
@@ -70,7 +70,7 @@ def resolved_payload(payload: bytes, marker: str) -> bytes:
     expanded."""
     if marker.encode() not in payload:
         return as_text_references(payload)
-    return _spelled(quoted(payload), marker, EXPLICIT_SECRET)
+    return _rewrite_references(quoted(payload), marker, EXPLICIT_SECRET)
 
 
 def resolved(body: bytes, marker: str) -> bytes:
@@ -92,23 +92,25 @@ def _resolved(text: bytes, marker: str, depth: int) -> bytes:
         items = (_resolved(bytes(item), marker, depth - 1) for item in _items_of(text))
         return b"[%b]" % b",".join(items)
     if not depth or text[:1] != b"{":
-        return _spelled(text, marker, QUOTED)  # outside of payloads a reference is only text
+        return _rewrite_references(
+            text, marker, QUOTED
+        )  # outside of payloads a reference is only text
     fields = _fields_of(text)
     for key, value in fields.items():
-        fields[key] = Raw(_field(key, bytes(value), marker, depth))
+        fields[key] = Raw(_resolve_field(key, bytes(value), marker, depth))
     return msgspec.json.encode(fields)
 
 
-def _field(key: str, text: bytes, marker: str, depth: int) -> bytes:
+def _resolve_field(key: str, text: bytes, marker: str, depth: int) -> bytes:
     if marker.encode() not in text:
         return text
-    if key in _PAYLOADS:
+    if key in _PAYLOAD_FIELDS:
         return resolved_payload(text, marker)
     if key == "payloads" and text[:1] == b"[":
         return b"[%b]" % b",".join(resolved_payload(bytes(p), marker) for p in _items_of(text))
-    if key in _REFUSED:
-        raise Misplaced(_REFUSED[key])
-    return _resolved(text, marker, 0 if key in _DATA else depth - 1)
+    if key in _REFUSED_FIELDS:
+        raise Misplaced(_REFUSED_FIELDS[key])
+    return _resolved(text, marker, 0 if key in _DATA_FIELDS else depth - 1)
 
 
 def with_marker(text: bytes, marker: str) -> bytes:

@@ -132,18 +132,18 @@ def _respelled(new: bytes, old: bytes, names: set[str], depth: int) -> bytes:
     if kind == b'"' and msgspec.json.decode(new) == msgspec.json.decode(old):
         return old
     if kind == b"[":
-        before = dict(enumerate(_items_of(old)))
+        old_items = dict(enumerate(_items_of(old)))
         items = (
-            _respelled(bytes(item), bytes(before.get(place, b"")), names, depth - 1)
-            for place, item in enumerate(_items_of(new))
+            _respelled(bytes(item), bytes(old_items.get(index, b"")), names, depth - 1)
+            for index, item in enumerate(_items_of(new))
         )
         return b"[%b]" % b",".join(items)
     if kind == b"{":
-        known = _fields_of(old)
+        old_fields = _fields_of(old)
         fields = (
             with_names_quoted(msgspec.json.encode(key), names)
             + b":"
-            + _respelled(bytes(value), bytes(known.get(key, b"")), names, depth - 1)
+            + _respelled(bytes(value), bytes(old_fields.get(key, b"")), names, depth - 1)
             for key, value in _fields_of(new).items()
         )
         return mark_of(new) + b",".join(fields) + b"}"

@@ -28,20 +28,22 @@ def filled_url(url: str, value: Value, reference: re.Pattern[str] = REFERENCE) -
     URL is one reference, its value is returned unescaped."""
     if full_match := reference.fullmatch(url):
         return value(full_match[1])
-    bare = reference.sub(lambda found: "s" * len(found[0]), url)  # This keeps all offsets.
-    start = bare.find("://") + 3
-    host_end = next((at for at in range(start, len(bare)) if bare[at] in ENDS_HOST), len(bare))
-    user_end, query = bare.rfind("@", start, host_end), bare.find("?", start)
+    masked_url = reference.sub(lambda found: "s" * len(found[0]), url)  # This keeps all offsets.
+    start = masked_url.find("://") + 3
+    host_end = next(
+        (at for at in range(start, len(masked_url)) if masked_url[at] in ENDS_HOST), len(masked_url)
+    )
+    user_end, query_start = masked_url.rfind("@", start, host_end), masked_url.find("?", start)
 
-    def put(found: re.Match[str]) -> str:
+    def substitute(found: re.Match[str]) -> str:
         at, text = found.start(), value(found[1])
         if at < user_end:
             return quote(text, safe="%" if _is_escaped(text) else "")
-        if 0 <= query < at and bare[at - 1] == "=":
+        if 0 <= query_start < at and masked_url[at - 1] == "=":
             return quote(text, safe=IN_VALUE)
         return text.replace("#", "%23")
 
-    return reference.sub(put, url)
+    return reference.sub(substitute, url)
 
 
 def _is_escaped(password: str) -> bool:
@@ -67,14 +69,14 @@ class MailAddress(NamedTuple):
         if value is not None and "@" not in text:
             text, value = filled(text, value), None
         scheme, _, rest = text.partition("://")
-        person, _, place = rest.rpartition("@")
-        user = REFERENCE.match(person)
-        name = user[0] if user else person.partition(":")[0]
-        password = person[len(name) + 1 :]
+        user_info, _, host_and_port = rest.rpartition("@")
+        user_reference = REFERENCE.match(user_info)
+        name = user_reference[0] if user_reference else user_info.partition(":")[0]
+        password = user_info[len(name) + 1 :]
         if value is not None:
-            place = filled(place, value)
+            host_and_port = filled(host_and_port, value)
         try:
-            parts = urlsplit(f"//{place}")
+            parts = urlsplit(f"//{host_and_port}")
             host, port = parts.hostname, parts.port
         except ValueError:
             host = port = None
@@ -84,11 +86,15 @@ class MailAddress(NamedTuple):
                 "smtp://user:password@host:587"
             )
         return cls(
-            host, port or 0, _read(name, value), _read(password, value), scheme.lower() == "smtps"
+            host,
+            port or 0,
+            _read_credential(name, value),
+            _read_credential(password, value),
+            scheme.lower() == "smtps",
         )
 
 
-def _read(text: str, value: Value | None) -> str:
+def _read_credential(text: str, get_secret: Value | None) -> str:
     """Returns a user name or password with secrets resolved and percent-encoding removed."""
-    text = text if value is None else filled(text, value)
+    text = text if get_secret is None else filled(text, get_secret)
     return unquote(text) if _is_escaped(text) else text

@@ -12,7 +12,7 @@ import re
 DROPPED = "[earlier lines dropped]"
 
 # The mark of UTF-32 begins with that of UTF-16.
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -27,16 +27,16 @@ AROUND_BYTES = 12
 def decode_text(raw: bytes, charset: str = "") -> str:
     """Decodes text and strips its byte-order mark. The declared `charset` is used only if the text
     is not Unicode. Raises a ValueError that gives the position."""
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if raw.startswith(mark):
             return _decoded(raw[len(mark) :], encoding)
-    encoding = _unmarked(raw[:4])
+    encoding = _guess_encoding(raw[:4])
     if encoding == "utf-8":
         try:
             return raw.decode()
         except UnicodeDecodeError as error:
             if _CHARSET.fullmatch(charset.lower()) is None:
-                raise ValueError(_explanation(raw, error)) from None
+                raise ValueError(_describe_utf8_error(raw, error)) from None
             encoding = charset
     return _decoded(raw, encoding)
 
@@ -44,7 +44,7 @@ def decode_text(raw: bytes, charset: str = "") -> str:
 def decode_secret(raw: bytes) -> str:
     """Decodes a secret by its byte-order mark, or else as UTF-8. The encoding is not guessed,
     because a secret may begin with any character."""
-    if any(raw.startswith(mark) for mark, _ in _MARKS):
+    if any(raw.startswith(mark) for mark, _ in _BYTE_ORDER_MARKS):
         return decode_text(raw)
     return raw.decode()
 
@@ -54,7 +54,7 @@ def _decoded(raw: bytes, encoding: str) -> str:
         return raw.decode(encoding)
     except UnicodeDecodeError as error:
         if encoding == "utf-8":
-            raise ValueError(_explanation(raw, error)) from None
+            raise ValueError(_describe_utf8_error(raw, error)) from None
         raise ValueError(
             f"the text is not valid {encoding.upper()}: byte {error.start} ({error.reason})"
         ) from None
@@ -62,25 +62,25 @@ def _decoded(raw: bytes, encoding: str) -> str:
         raise ValueError(f"the character set {encoding!r} is not known: send UTF-8") from None
 
 
-def _unmarked(head: bytes) -> str:
+def _guess_encoding(head: bytes) -> str:
     """Guesses the encoding from the zero bytes around the first character, assumed to be ASCII."""
     shape = "".join("x" if byte else "0" for byte in head)
     wide = {"x000": "utf-32-le", "000x": "utf-32-be"}.get(shape)
     return wide or {"x0": "utf-16-le", "0x": "utf-16-be"}.get(shape[:2], "utf-8")
 
 
-def _explanation(raw: bytes, error: UnicodeDecodeError) -> str:
+def _describe_utf8_error(raw: bytes, error: UnicodeDecodeError) -> str:
     """Describes a UTF-8 error, with its position and how the text would read in Windows-1252."""
     at = error.start
     line_start = raw.rfind(b"\n", 0, at) + 1
     line = raw.count(b"\n", 0, at) + 1
     column = len(raw[line_start:at].decode("utf-8", "replace")) + 1
-    place = f"line {line}, column {column}"
+    position = f"line {line}, column {column}"
     if error.reason == "unexpected end of data":
-        return f"the text is cut off within a character ({place})"
+        return f"the text is cut off within a character ({position})"
     start = max(line_start, at - AROUND_BYTES)
-    around = raw[start : at + AROUND_BYTES].splitlines()[0].decode("cp1252", "replace")
+    excerpt = raw[start : at + AROUND_BYTES].splitlines()[0].decode("cp1252", "replace")
     return (
-        f"the text is not UTF-8: byte 0x{raw[at]:02x} in {place}. In Windows-1252 it would be "
-        f"{around!r}: save or send it as UTF-8"
+        f"the text is not UTF-8: byte 0x{raw[at]:02x} in {position}. In Windows-1252 it would be "
+        f"{excerpt!r}: save or send it as UTF-8"
     )

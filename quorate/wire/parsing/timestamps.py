@@ -7,14 +7,14 @@ from datetime import UTC, datetime
 
 EXAMPLE = "write one like 2030-01-01T09:00:00Z or 2030-01-01T10:00:00+01:00"
 # RFC 9557: the zone, perhaps critical (!), then tags like [u-ca=gregory], which change no instant.
-_NAMED = re.compile(r"([^\[]*)(?:\[!?([^\]=]+)\])?(?:\[!?[^\]=]+=[^\]]*\])*")
+_WITH_ZONE_NAME = re.compile(r"([^\[]*)(?:\[!?([^\]=]+)\])?(?:\[!?[^\]=]+=[^\]]*\])*")
 _UTC_NAME = re.compile(r"\s*(?:z|utc|gmt)", re.IGNORECASE)
 
 
 def parse_moment(text: str) -> datetime:
     """Parses a timestamp. Raises ValueError if it is invalid or has neither offset nor zone."""
-    named = _NAMED.fullmatch(text.strip())
-    time, zone = named.groups() if named else (text, None)
+    match = _WITH_ZONE_NAME.fullmatch(text.strip())
+    time, zone = match.groups() if match else (text, None)
     timestamp = _parsed(time, text)
     try:
         if zone is not None:
@@ -57,9 +57,9 @@ def _in_zone(timestamp: datetime, name: str, text: str) -> datetime:
         return first
     is_utc = not timestamp.utcoffset()
     if not is_utc and timestamp.astimezone(zone).utcoffset() != timestamp.utcoffset():
-        there = timestamp.astimezone(zone).isoformat()
+        local_text = timestamp.astimezone(zone).isoformat()
         raise ValueError(
-            f"the UTC offset does not match the time zone in {text!r}: this moment is {there} in "
-            f"{name}; correct the offset or the zone"
+            f"the UTC offset does not match the time zone in {text!r}: this moment is {local_text} "
+            f"in {name}; correct the offset or the zone"
         )
     return timestamp

@@ -50,15 +50,15 @@ class Embedded:
         self.node: Node | None = None  # None while another process hosts the node
         self.worker: Worker | None = None
         self.failure: str | None = None
-        self._given = given
-        self._work = work
+        self._node_settings = given
+        self._worker_options = work
         self._wants_thread = thread
         self._thread: LoopThread | None = None
         self._data_folder: DataFolder | None = None
-        self._working: asyncio.Task[None] | None = None
-        self._watching: list[asyncio.Task[None]] = []
-        self._replaced: list[Client] = []
-        self._end: concurrent.futures.Future[str | None] = concurrent.futures.Future()
+        self._worker_task: asyncio.Task[None] | None = None
+        self._watch_tasks: list[asyncio.Task[None]] = []
+        self._replaced_clients: list[Client] = []
+        self._end_future: concurrent.futures.Future[str | None] = concurrent.futures.Future()
 
     # -- for hosts with an event loop ------------------------------------------------------------
 
@@ -78,7 +78,7 @@ class Embedded:
     async def ended(self) -> str | None:
         """Waits, on any event loop, until the node or the worker has stopped. Returns the reason
         for a failure, or None after a requested stop."""
-        return await asyncio.shield(asyncio.wrap_future(self._end))
+        return await asyncio.shield(asyncio.wrap_future(self._end_future))
 
     async def ready(self, timeout: Duration = 30.0) -> None:
         """Waits until the node accepts jobs, or raises a TimeoutError that says what is missing.
@@ -132,85 +132,87 @@ class Embedded:
     async def _open(self) -> None:
         """Starts or joins the node, and starts the worker. Raises NodeStartError or
         SettingsError."""
-        self._end, self.failure = concurrent.futures.Future(), None
-        home = self._data_folder = DataFolder(self._given)
-        if home.take():
-            await self._host_node(home)
+        self._end_future, self.failure = concurrent.futures.Future(), None
+        data_folder = self._data_folder = DataFolder(self._node_settings)
+        if data_folder.take():
+            await self._host_node(data_folder)
         else:
-            self._use(await self._address_in(home))
-            self._watch(self._follow(home))
+            self._use_url(await self._wait_for_address(data_folder))
+            self._watch(self._follow_host(data_folder))
         self._start_worker()
 
-    async def _address_in(self, home: DataFolder) -> str:
+    async def _wait_for_address(self, data_folder: DataFolder) -> str:
         for _ in range(round(ADDRESS_WAIT_SECONDS / POLL_SECONDS)):
-            if (url := home.url()) is not None:
+            if (url := data_folder.url()) is not None:
                 return url
             await asyncio.sleep(POLL_SECONDS)
         raise TimeoutError(
-            f"another process has locked {home.folder} to host the embedded node, but has not "
-            "written the node's address there: that process is stuck or about to exit"
+            f"another process has locked {data_folder.folder} to host the embedded node, but has "
+            "not written the node's address there: that process is stuck or about to exit"
         )
 
-    async def _host_node(self, home: DataFolder) -> None:
+    async def _host_node(self, data_folder: DataFolder) -> None:
         """Starts the node in this process."""
         from ...node import Node
 
         try:
-            node = Node(home.settings())
-            url = home.url()
+            node = Node(data_folder.settings())
+            url = data_folder.url()
             assert url is not None
-            self._use(url)
+            self._use_url(url)
             await node.start()
         except BaseException:
-            home.release()
+            data_folder.release()
             raise
         self.node = node
         self._watch(self._await_end(node))
 
     async def _await_end(self, node: Node) -> None:
-        why = await node.ended()
-        if why is not None:
-            self._fail(f"the node stopped: {why}")
+        reason = await node.ended()
+        if reason is not None:
+            self._fail(f"the node stopped: {reason}")
 
-    async def _follow(self, home: DataFolder) -> None:
+    async def _follow_host(self, data_folder: DataFolder) -> None:
         """Stays connected to the node that another process hosts, and reconnects if its URL
         changes. When that process exits, this process starts hosting the node."""
-        while not home.take():
+        while not data_folder.take():
             await asyncio.sleep(POLL_SECONDS)
-            url = home.url()
+            url = data_folder.url()
             if url is not None and url != self.url:  # its old port was taken meanwhile
-                self._use(url)
+                self._use_url(url)
                 await self._stop_worker()
                 self._start_worker()
         log.info(
             "this process hosts the node from now on (the embedded node that the processes share)"
         )
         try:
-            await self._host_node(home)
+            await self._host_node(data_folder)
         except Exception as error:
             self._fail(f"the node could not start here: {error}")
 
-    def _use(self, url: str) -> None:
+    def _use_url(self, url: str) -> None:
         if url != self.url:
-            self._replaced.append(self.app.client)
+            self._replaced_clients.append(self.app.client)
             self.app.use_nodes(url)
             self.url = url
 
     def _watch(self, work: Any) -> None:
-        self._watching.append(asyncio.get_running_loop().create_task(work))
+        self._watch_tasks.append(asyncio.get_running_loop().create_task(work))
 
-    def _fail(self, why: str) -> None:
-        if self.failure is None and not self._end.done():
-            self.failure = why
-            log.error("%s", why)
-            self._end.set_result(why)
+    def _fail(self, reason: str) -> None:
+        if self.failure is None and not self._end_future.done():
+            self.failure = reason
+            log.error("%s", reason)
+            self._end_future.set_result(reason)
 
     def _start_worker(self) -> None:
-        if self._work is not None:
-            self.worker = Worker(self.app, nodes=self.url, **self._work)
-            self._working = asyncio.get_running_loop().create_task(self._run(self.worker))
+        if self._worker_options is not None:
+            self.worker = Worker(self.app, nodes=self.url, **self._worker_options)
+            self._worker_task = asyncio.get_running_loop().create_task(
+                self._run_worker(self.worker)
+            )
 
-    async def _run(self, worker: Worker) -> None:
+    async def _run_worker(self, worker: Worker) -> None:
         try:
             await worker.run()
         except ResultsUndelivered as undelivered:  # the whole service may be stopping
@@ -219,10 +221,10 @@ class Embedded:
             self._fail(f"the worker stopped: {error}")
 
     async def _stop_worker(self) -> None:
-        if self.worker is not None and self._working is not None:
+        if self.worker is not None and self._worker_task is not None:
             self.worker.stop()
-            await self._working
-        self.worker = self._working = None
+            await self._worker_task
+        self.worker = self._worker_task = None
 
     async def _close(self) -> None:
         """Stops all parts, even after an error, and releases the lock for the next process."""
@@ -232,21 +234,21 @@ class Embedded:
             stack.push_async_callback(self._close_node)
             stack.push_async_callback(self._close_clients)
             await self._stop_worker()
-        if not self._end.done():
-            self._end.set_result(None)
+        if not self._end_future.done():
+            self._end_future.set_result(None)
 
     async def _close_clients(self) -> None:
         """Closes the clients first, because the node would wait for their open requests."""
         await self.app.close()
-        for client in self._replaced:
+        for client in self._replaced_clients:
             await client.close()
-        self._replaced.clear()
+        self._replaced_clients.clear()
 
     async def _close_node(self) -> None:
-        following, self._watching = self._watching, []
-        for task in following:
+        watch_tasks, self._watch_tasks = self._watch_tasks, []
+        for task in watch_tasks:
             task.cancel()
-        await asyncio.gather(*following, return_exceptions=True)
+        await asyncio.gather(*watch_tasks, return_exceptions=True)
         if self.node is not None:
             await self.node.stop()
             self.node = None
@@ -307,15 +309,15 @@ def embedded(
     if settings is None:
         from ...node import Settings
 
-        given = Settings.given([], os.environ)
+        node_settings = Settings.given([], os.environ)
         if data is not None:
-            given["data"] = Path(data)
+            node_settings["data"] = Path(data)
     elif data is None:
-        given = {name: getattr(settings, name) for name in settings.__struct_fields__}
+        node_settings = {name: getattr(settings, name) for name in settings.__struct_fields__}
     else:
         raise ValueError("embedded() got both data= and settings=: put data into settings= instead")
-    work = {"slots": slots, "processes": processes, "queues": queues, "grace": grace}
-    return Embedded(app, given, work if worker else None, thread=thread)
+    worker_options = {"slots": slots, "processes": processes, "queues": queues, "grace": grace}
+    return Embedded(app, node_settings, worker_options if worker else None, thread=thread)
 
 
 __all__ = ["Embedded", "embedded"]

@@ -26,14 +26,14 @@ WILDCARDS = {"0.0.0.0": LOOPBACK, "[::]": "[::1]"}
 PORTS = range(20_000, 32_000)
 PORT_TRIES = 100
 
-_held: set[int] = set()  # descriptors of locks
+_held_locks: set[int] = set()  # descriptors of locks
 
 
 def _forget_locks() -> None:
     """Closes the locks in a forked child, so that they are released when the parent exits."""
-    for descriptor in _held:
+    for descriptor in _held_locks:
         os.close(descriptor)
-    _held.clear()
+    _held_locks.clear()
 
 
 os.register_at_fork(after_in_child=_forget_locks)
@@ -76,7 +76,7 @@ class DataFolder:
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         """Sets up the data folder. `given` holds the node settings that were set explicitly."""
-        self._given = dict(given)
+        self._explicit_settings = dict(given)
         self.folder = Path(given.get("data", "data"))
         self.folder.mkdir(parents=True, exist_ok=True)
         self._lock = -1
@@ -90,13 +90,13 @@ class DataFolder:
             os.close(descriptor)
             return False
         self._lock = descriptor
-        _held.add(descriptor)
+        _held_locks.add(descriptor)
         return True
 
     def release(self) -> None:
         """Releases the lock. The call is idempotent."""
-        if self._lock in _held:
-            _held.remove(self._lock)
+        if self._lock in _held_locks:
+            _held_locks.remove(self._lock)
             fcntl.flock(self._lock, fcntl.LOCK_UN)  # a child just forked still has the descriptor
             os.close(self._lock)
         self._lock = -1
@@ -109,21 +109,25 @@ class DataFolder:
         """
         from ...node import Settings, SettingsError, owner_of
 
-        given = {**self._given, "data": self.folder}
-        if "listen" not in given:
-            if given.get("peers"):
+        values = {**self._explicit_settings, "data": self.folder}
+        if "listen" not in values:
+            if values.get("peers"):
                 raise SettingsError(
                     "peers is set, but not listen: set the address at which the peers "
                     "reach this node"
                 )
             owner = owner_of(self.folder)  # A node's address is its permanent identity.
-            given["listen"] = owner if owner and _is_free(owner) else _free_address()
-            given.setdefault("advertise", owner or given["listen"])
-        if "http" not in given:
-            before = self._written_address()
-            is_usable = before is not None and before != given["listen"] and _is_free(before)
-            given["http"] = before if is_usable else _free_address(given["listen"])
-        settings = Settings(**given)
+            values["listen"] = owner if owner and _is_free(owner) else _free_address()
+            values.setdefault("advertise", owner or values["listen"])
+        if "http" not in values:
+            previous_address = self._written_address()
+            is_usable = (
+                previous_address is not None
+                and previous_address != values["listen"]
+                and _is_free(previous_address)
+            )
+            values["http"] = previous_address if is_usable else _free_address(values["listen"])
+        settings = Settings(**values)
         self._write_address(_connectable_address(settings.http))
         return settings
 
@@ -142,6 +146,6 @@ class DataFolder:
 
     def _write_address(self, http: str) -> None:
         """Replaces the address file atomically."""
-        draft = self.folder / f"{ADDRESS_FILE}.new"
-        draft.write_bytes(msgspec.json.encode(_Address(http)))
-        draft.replace(self.folder / ADDRESS_FILE)
+        temporary_file = self.folder / f"{ADDRESS_FILE}.new"
+        temporary_file.write_bytes(msgspec.json.encode(_Address(http)))
+        temporary_file.replace(self.folder / ADDRESS_FILE)

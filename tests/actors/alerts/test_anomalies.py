@@ -18,7 +18,7 @@ from cluster.history.hourly_and_daily_totals import (
     HOUR_MS,
     Key,
     Total,
-    spread_of,
+    histogram_of,
     write_totals,
 )
 from cluster.history.sqlite_store import Store
@@ -70,7 +70,7 @@ def test_the_baseline_counts_each_hour_once_and_omits_the_anomaly(tmp_path: Path
     sums = {}
     for hours in range(20 * 24):
         each_ms = 60_000 if hours < 2 else 1_000
-        total = Total(1, 1, each_ms, 0, each_ms, spread_of([each_ms]))
+        total = Total(1, 1, each_ms, 0, each_ms, histogram_of([each_ms]))
         for status in ("completed", "failed", "cancelled"):
             sums[40 * DAY_MS - hours * HOUR_MS, Key("task", "red.q", "t", status)] = total
     write_totals(store.db, 0, 1, sums, [])

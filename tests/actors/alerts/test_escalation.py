@@ -67,7 +67,7 @@ class Site:
         self.state = snapshot.load([b"".join(snapshot.dump(self.state))])
         site: Any = self
         ended = Outcomes(lambda: self.state)
-        self._watch = watch.AlertWatch(site, site, self.clock, ReadyQueues(), ended)
+        self._watch = watch.AlertEvaluator(site, site, self.clock, ReadyQueues(), ended)
 
     def tell(self, *commands: Command) -> list[Any]:
         results, _ = apply(self.state, Batch(1, self.clock.now_ms(), list(commands)))

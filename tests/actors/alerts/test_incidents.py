@@ -5,8 +5,8 @@ from __future__ import annotations
 from cluster.actors.alerts.conditions_and_transitions import (
     REMINDER_MS,
     Reading,
-    is_reached,
-    next_move,
+    is_threshold_reached,
+    next_transition,
 )
 from cluster.machine.alerts.table import Alert, Incident, Move, MoveIncident, SetAlert
 from cluster.machine.apply import apply
@@ -56,7 +56,9 @@ def test_turns() -> None:
     def turn(
         incident: Incident | None, reached: bool, now_ms: int, calm_ms: int = 0
     ) -> Move | None:
-        return next_move(ALERT, incident, reached=reached, clear_for_ms=calm_ms, now_ms=now_ms)
+        return next_transition(
+            ALERT, incident, reached=reached, clear_for_ms=calm_ms, now_ms=now_ms
+        )
 
     firing = Incident(1, "night", "report", "", 5, 5, 5)
     assert turn(None, False, 9) is None
@@ -69,4 +71,8 @@ def test_turns() -> None:
 
 def test_fewer_workers_than_the_limit() -> None:
     alert = Alert("crew", "workers", 2)
-    assert [is_reached(alert, Reading(count, "")) for count in (1, 2, 3)] == [True, False, False]
+    assert [is_threshold_reached(alert, Reading(count, "")) for count in (1, 2, 3)] == [
+        True,
+        False,
+        False,
+    ]

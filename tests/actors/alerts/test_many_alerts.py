@@ -9,7 +9,11 @@ from typing import Any
 import pytest
 
 from cluster.actors.alerts.conditions_and_transitions import Reading
-from cluster.actors.alerts.evaluator import FULL_FOR_ALL, OF_TENANT_MAX, AlertWatch
+from cluster.actors.alerts.evaluator import (
+    GLOBAL_WILDCARD_CUTOFF,
+    TENANT_INCIDENTS_MAX,
+    AlertEvaluator,
+)
 from cluster.actors.alerts.watched_values import Measures
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
@@ -38,10 +42,10 @@ class Site:
     async def propose_all(self, commands: Sequence[Command]) -> None:
         self.tell(*commands)
 
-    def watch(self) -> AlertWatch:
+    def watch(self) -> AlertEvaluator:
         ended = Outcomes(lambda: self.state)
         site: Any = self
-        return AlertWatch(site, site, SystemClock(), ReadyQueues(), ended)
+        return AlertEvaluator(site, site, SystemClock(), ReadyQueues(), ended)
 
 
 async def test_a_queue_is_measured_once_for_all_alerts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,6 +77,6 @@ async def test_no_alert_takes_the_places_of_others() -> None:
     for _ in range(2):
         await watch.evaluate()
         names = [name for name, _ in site.state.tables.incidents.open]
-        assert names.count("t1.all") == OF_TENANT_MAX
-        assert names.count("all") == FULL_FOR_ALL
+        assert names.count("t1.all") == TENANT_INCIDENTS_MAX
+        assert names.count("all") == GLOBAL_WILDCARD_CUTOFF
         assert names.count("one") == 1

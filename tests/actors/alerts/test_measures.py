@@ -56,5 +56,5 @@ def test_the_longest_row_is_known_after_many_short_ones(record: Record) -> None:
     for at_ms in range(2_000, 4_000, 10):
         record.add(at_ms, 1, 0)
         record.add(at_ms, 0, 1)
-    assert record.longest_row(1_500) == 7
-    assert record.longest_row(3_000) == 1
+    assert record.longest_streak(1_500) == 7
+    assert record.longest_streak(3_000) == 1

@@ -5,7 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cluster.actors.alerts.incident_commands import PlannedTransition, ends, moves
+from cluster.actors.alerts.incident_commands import (
+    PlannedTransition,
+    deletion_commands,
+    transition_commands,
+)
 from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, Move, SetAlert
 from cluster.machine.apply import apply
@@ -39,7 +43,9 @@ def turn(state: State, to: Move, *subjects: str) -> list[str]:
     find, before = state.tables.incidents.find, set(state.tables.jobs)
     _book(
         state,
-        *moves(state, ALERT, [PlannedTransition(s, find("full", s), to, "text") for s in subjects]),
+        *transition_commands(
+            state, ALERT, [PlannedTransition(s, find("full", s), to, "text") for s in subjects]
+        ),
     )
     return _new(state, before)
 
@@ -78,5 +84,5 @@ def test_what_pages_hears_the_end_of_each_that_began_by_itself(state: State) -> 
 def test_an_alert_that_goes_pages_nobody_any_more(state: State) -> None:
     began, before = turn(state, "firing", "q0"), set(state.tables.jobs)
     turn(state, "pending", "q1")
-    _book(state, *ends(state, ALERT), SetAlert("full"))
+    _book(state, *deletion_commands(state, ALERT), SetAlert("full"))
     assert _new(state, before) == [told for told in began if told.startswith("pager")]

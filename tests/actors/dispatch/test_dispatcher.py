@@ -6,7 +6,7 @@ import asyncio
 
 from actor_rig import SPEC, FakeSink, Rig, virtual
 
-from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, LEVEL
+from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, ASSIGN_MANY_LEVEL
 from cluster.actors.services_for_api import Overloaded
 from cluster.consensus import ProposalOutcome
 from cluster.machine.commands import (
@@ -373,7 +373,7 @@ async def test_a_shared_assignment_whose_answer_was_lost_is_sent_if_it_committed
 
 @virtual
 async def test_below_its_level_each_worker_has_a_command_of_its_own() -> None:
-    rig, workers, sinks = await waiting_for_two(4, Rig(LEVEL - 1))
+    rig, workers, sinks = await waiting_for_two(4, Rig(ASSIGN_MANY_LEVEL - 1))
     rig.log.release()
     await asyncio.sleep(0.1)
     assert rig.log.commands()[-2:] == [

@@ -10,7 +10,7 @@ from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.keys.limit_key_table import Asks, JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet, SubjectCosts
 from cluster.machine.limits.table import SetLimit, Subject, rate_of
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -47,7 +47,7 @@ class View:
     def rows(self, ids: list[int]) -> list[Job]:
         return [self.state.tables.jobs[job_id] for job_id in ids]
 
-    def asks(self, job_id: int) -> Asks:
+    def asks(self, job_id: int) -> SubjectCosts:
         row = self.state.tables.job_keys.jobs.get(job_id)
         return row.asks if row is not None else ()
 
@@ -56,8 +56,8 @@ class View:
 
     def left(self) -> list[object]:
         """How many of each kind may start now, and when the next one may."""
-        kinds = [self.room.under(self.asks(1 + n * OF_EACH)) for n in range(len(SETS) + 1)]
-        return [self.room.of(LANE), self.room.of(LANE, is_entered=True), *kinds]
+        kinds = [self.room.for_keys(self.asks(1 + n * OF_EACH)) for n in range(len(SETS) + 1)]
+        return [self.room.for_lane(LANE), self.room.for_lane(LANE, is_entered=True), *kinds]
 
 
 @pytest.mark.parametrize("seed", range(40))

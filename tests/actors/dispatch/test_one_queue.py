@@ -28,4 +28,4 @@ def test_what_is_asked_or_said_of_one_queue_concerns_its_lanes_alone() -> None:
     for control, lanes in said:
         ready.publish_changes()
         tell(control)
-        assert len(ready._news) == lanes
+        assert len(ready._changed_lanes) == lanes

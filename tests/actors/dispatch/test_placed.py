@@ -14,7 +14,7 @@ from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import PARTS, Wants
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 
 
 def offer(**labels: str) -> WorkerSpec:
@@ -32,7 +32,7 @@ async def submit(
 
 
 def gpus(count: int) -> Wants:
-    return Wants((("gpu", count * PARTS),))
+    return Wants((("gpu", count * AMOUNT_SCALE),))
 
 
 async def complete(rig: Rig, worker_id: int, sink: FakeSink, job_id: int) -> None:
@@ -130,7 +130,9 @@ async def test_who_is_over_before_the_worker_is_free_may_use_it() -> None:
     long = await submit(rig, 1, gpus(1), timeout_ms=600_000)
     (large,) = await submit(rig, 1, gpus(2))
     await asyncio.sleep(61)
-    other = await submit(rig, 1, Wants((("gpu", PARTS),), prefers=(("zone", "eu"),)), 900_000)
+    other = await submit(
+        rig, 1, Wants((("gpu", AMOUNT_SCALE),), prefers=(("zone", "eu"),)), 900_000
+    )
     short = await submit(rig, 1, gpus(1), timeout_ms=5_000)
     await asyncio.sleep(1)
     assert sink.ids() == [*long, *short]
@@ -147,7 +149,7 @@ async def test_no_worker_is_kept_for_a_queue_that_is_full() -> None:
     worker_id, sink = await rig.worker(9, offer(resource_gpu="2"))
     (small,) = await submit(rig, 1, gpus(1), timeout_ms=600_000)
     (large,) = await submit(rig, 1, gpus(2))
-    await submit(rig, 1, Wants((("gpu", 2 * PARTS),), prefers=(("zone", "eu"),)))
+    await submit(rig, 1, Wants((("gpu", 2 * AMOUNT_SCALE),), prefers=(("zone", "eu"),)))
     await asyncio.sleep(1)
     plain = await rig.submit()
     await asyncio.sleep(100)

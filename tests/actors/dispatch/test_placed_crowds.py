@@ -18,7 +18,7 @@ from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import PARTS, Wants, meets_requirements
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants, meets_requirements
 
 HOSTS = 12
 
@@ -40,7 +40,7 @@ def any_wants(rng: random.Random) -> Wants:
         one = ("host", f"h{rng.randrange(HOSTS + 3)}"), ("zone", f"z{rng.randrange(4)}")
         return tuple(rng.sample(one, rng.choice((0, 0, 1, 1, 2))))
 
-    resources = (("gpu", rng.randrange(1, 3 * PARTS)),) if rng.random() < 0.5 else ()
+    resources = (("gpu", rng.randrange(1, 3 * AMOUNT_SCALE)),) if rng.random() < 0.5 else ()
     return Wants(resources, labels(), labels() if rng.random() < 0.3 else (), labels())
 
 
@@ -109,7 +109,7 @@ class Story:
         """To new jobs, as one that is kept for somebody; another one opens again."""
         session = self.rng.choice([*self.rig.registry.sessions.values()])
         session.is_reserved = not session.is_reserved
-        self.rig.registry.follow_offer(session)
+        self.rig.registry.update_eligibility(session)
         self.rig.registry.wake()
 
     async def cancel(self) -> None:

@@ -14,7 +14,7 @@ from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, RemoveWorker, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.job_requirements import PARTS, Wants
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 USUAL_S = {"short": 60.0, "long": 2_400.0}
@@ -51,7 +51,7 @@ async def submit(
     return result.first
 
 
-@pytest.mark.parametrize("wants", [None, Wants((("gpu", PARTS),))])
+@pytest.mark.parametrize("wants", [None, Wants((("gpu", AMOUNT_SCALE),))])
 def test_where_all_are_free_each_job_goes_to_its_kind(wants: Wants | None) -> None:
     async def go() -> None:
         rig = await leading()

@@ -264,7 +264,7 @@ async def test_a_suspect_whose_assignment_is_refused_begins_later() -> None:
         worker_id, sink = await rig.worker(4)
         await asyncio.sleep(0.05)
         assert len(sink.jobs) == 2
-        await rig.registry.lose(worker_id, "connection lost")
+        await rig.registry.remove_lost(worker_id, "connection lost")
     worker_id, sink = await rig.worker(0)
     rig.log.refusing = True
     rig.registry.grant(worker_id, 4)

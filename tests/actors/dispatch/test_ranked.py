@@ -128,8 +128,8 @@ def test_who_is_gone_is_before_nobody(key: str) -> None:
     node.submit(1, key=key)
     node.tell(c.CancelJobs([*range(1, 11), 15, 41, 61]))
     node.submit(1, key=key)
-    assert node.ready.before(node.state.tables.jobs[60]) == 19 + 28
-    assert node.ready.before(node.state.tables.jobs[62]) == 19 + 29
+    assert node.ready.jobs_ahead(node.state.tables.jobs[60]) == 19 + 28
+    assert node.ready.jobs_ahead(node.state.tables.jobs[62]) == 19 + 29
 
 
 @pytest.mark.parametrize("rules", [{"aging_ms": 5 * MINUTE_MS}, {"by_deadline": True}])
@@ -140,7 +140,7 @@ def test_the_place_in_a_long_line_is_known(rules: dict[str, Any]) -> None:
         for _ in range(400):  # more rows than are looked at
             node.submit(6, priority, deadline_ms=90 * MINUTE_MS)
     last_of_5 = node.state.tables.jobs[4_800]
-    assert node.ready.before(last_of_5) == 4_799
+    assert node.ready.jobs_ahead(last_of_5) == 4_799
 
 
 def test_a_worker_keeps_no_lane_that_is_empty_and_hears_when_it_is_not() -> None:
@@ -169,4 +169,4 @@ def test_a_job_that_was_made_less_urgent_has_its_whole_batch_before_it(count: in
     node = Node()
     node.submit(count)
     node.tell(ChangeJob(2, JobChanges(priority=9)))
-    assert node.ready.before(node.state.tables.jobs[2]) == count - 1
+    assert node.ready.jobs_ahead(node.state.tables.jobs[2]) == count - 1

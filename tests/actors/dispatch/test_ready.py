@@ -10,12 +10,12 @@ from cluster.actors.dispatch.queues.lane_heaps import LaneHeaps
 from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.newly_ready_buffer import (
-    KINDS_AT_ONCE,
+    MIXED_AT_ONCE,
     PLACED_AT_ONCE,
     PLAIN_AT_ONCE,
     Arrivals,
 )
-from cluster.actors.dispatch.queues.ready_queues import KEPT_MIN, Lane, ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import PRUNE_THRESHOLD_MIN, Lane, ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Settled
@@ -402,23 +402,23 @@ def test_a_job_stands_behind_those_that_still_wait(node: Node) -> None:
     """Whoever was cancelled, or was taken by another leader, is not before it any more."""
     node.submit(30)
     last = node.state.tables.jobs[30]
-    assert node.ready.before(last) == 29
+    assert node.ready.jobs_ahead(last) == 29
     node.tell(c.CancelJobs([*range(1, 11), 15, 20]))
-    assert node.ready.before(last) == 17
+    assert node.ready.jobs_ahead(last) == 17
     node.assign([node.state.tables.jobs[job_id] for job_id in range(11, 15)])  # as a follower hears
-    assert node.ready.before(last) == 13
+    assert node.ready.jobs_ahead(last) == 13
     node.submit(30)
     newest = node.state.tables.jobs[60]
     node.tell(c.CancelJobs([41, 59]))
-    assert node.ready.before(newest) == 14 + 27
+    assert node.ready.jobs_ahead(newest) == 14 + 27
     node.take(5)
-    assert node.ready.before(newest) == 9 + 27
+    assert node.ready.jobs_ahead(newest) == 9 + 27
     node.ready.rebuild(node.state)
-    assert node.ready.before(newest) == 14 + 27
+    assert node.ready.jobs_ahead(newest) == 14 + 27
 
 
 def test_thousands_that_share_nothing_find_their_lanes_one_round_after_the_other() -> None:
-    node, count = Node(), 7 * KINDS_AT_ONCE
+    node, count = Node(), 7 * MIXED_AT_ONCE
     groups = [c.JobGroup(JobSpec("mail", f"q{n}"), [b""]) for n in range(count)]
     ready = node.ready
     node.tell(c.SubmitJobs(groups))
@@ -460,7 +460,7 @@ def submit_placed(node: Node, zones: int) -> None:
 
 
 def test_jobs_that_want_very_many_different_things_are_all_found() -> None:
-    node, zones = Node(), 3 * KEPT_MIN
+    node, zones = Node(), 3 * PRUNE_THRESHOLD_MIN
     submit_placed(node, zones)
     waiting = [lane.head() for lane in node.ready.all_placed()]
     assert [head[2] for head in waiting if head is not None] == [*range(1, zones + 1)]
@@ -480,18 +480,18 @@ def test_what_jobs_wanted_that_are_gone_is_forgotten_together() -> None:
 
 
 def test_jobs_of_two_kinds_in_turn_and_blocks_with_keys_come_in_small_portions() -> None:
-    node, count = Node(), 3 * KINDS_AT_ONCE
+    node, count = Node(), 3 * MIXED_AT_ONCE
     groups = [c.JobGroup(JobSpec("mail", QUEUES[n % 2]), [b""]) for n in range(count)]
     turning = node.tell(c.SubmitJobs(groups)).jobs_ready
     keys = JobKeys()
-    assert len(Arrivals().pass_on(turning, keys)) == KINDS_AT_ONCE
+    assert len(Arrivals().pass_on(turning, keys)) == MIXED_AT_ONCE
     large = node.tell(c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b""] * 50_000)])).jobs_ready
     assert len(Arrivals().pass_on(large, keys)) == len(large) == 50
     keys.jobs[large[0].id] = KeyUsage("customer", "c1")
     assert len(Arrivals().pass_on(large, keys)) == 9
-    keys.placed = 1
+    keys.sets_with_requirements = 1
     arrivals = Arrivals()
     (part,) = arrivals.pass_on(large, keys)
     assert [*part.ids()] == [*large[0].ids()][:PLACED_AT_ONCE]  # type: ignore[union-attr]
     while arrivals:
-        assert arrivals.next(keys)
+        assert arrivals.next_batch(keys)

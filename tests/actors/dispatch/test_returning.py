@@ -57,7 +57,7 @@ class Node:
         return undo_id
 
     def undo(self, undo_id: int) -> None:
-        for page in self.state.tables.undo_log.open_pages(undo_id):
+        for page in self.state.tables.undo_log.restorable_pages(undo_id):
             self.tell(Undo(undo_id, page.number, []))
 
     def ids(self, state: int) -> list[int]:
@@ -160,5 +160,5 @@ def test_jobs_with_one_deadline_start_in_order_when_their_ranges_overlap(seed: i
             node.undo(undos.pop(rng.randrange(len(undos))))
         else:
             count, position = rng.choice([1, 40]), rng.randrange(len(ready))
-            assert node.ready.before(node.state.tables.jobs[ready[position]]) == position
+            assert node.ready.jobs_ahead(node.state.tables.jobs[ready[position]]) == position
             assert node.start(count) == ready[:count]

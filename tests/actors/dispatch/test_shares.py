@@ -72,8 +72,8 @@ def test_nobody_saves_up_by_not_asking() -> None:
         shares.charge("a", [job_id], 1)
         shares.ended([job_id], 1_000)
     shares.join("b")
-    assert shares.turn("b") >= shares.turn("a") - 1_000
-    assert shares.until("b", shares.turn("a"), 1) <= 2
+    assert shares.virtual_time("b") >= shares.virtual_time("a") - 1_000
+    assert shares.burst_size("b", shares.virtual_time("a"), 1) <= 2
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -93,8 +93,8 @@ def test_jobs_that_end_together_are_paid_for_as_one_by_one(seed: int) -> None:
         for job_id in ended:
             apart.ended([job_id], ran_ms)
         for each in "abc":
-            assert abs(together.turn(each) - apart.turn(each)) <= 1
-            assert abs(together.until(each, 10**6, 1) - apart.until(each, 10**6, 1)) <= 1
+            assert abs(together.virtual_time(each) - apart.virtual_time(each)) <= 1
+            assert abs(together.burst_size(each, 10**6, 1) - apart.burst_size(each, 10**6, 1)) <= 1
 
 
 @pytest.mark.parametrize(("weight", "wanted"), [(0, 30), (4, 60)])

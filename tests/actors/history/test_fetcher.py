@@ -20,7 +20,7 @@ from cluster.actors.history.gap_fetcher import (
 from cluster.actors.supervisor import Supervisor
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
-from cluster.history.transfer.gaps import Gap, LogPlace, subtract
+from cluster.history.transfer.gaps import Gap, LogCursor, subtract
 from cluster.history.transfer.send_and_receive_thread import StoreResult
 from cluster.history.transfer.transfer_message import TransferCodec, TransferMessageError
 
@@ -30,27 +30,27 @@ GOOD = b""  # in a script: a piece as it should be
 
 
 class FakeHistory:
-    """MissingHistory what it is told to; takes pieces of ten entries each."""
+    """Has the gaps that it is given, and takes pieces of ten entries each."""
 
     def __init__(self, *lacks: Gap) -> None:
-        self.lacks = list(lacks)
+        self.gaps = list(lacks)
         self.exchange = self
         self.counts = {"rows_fetched": 0, "bytes_fetched": 0}
         self.since_ms = 0
         self.expired_before_ms = 0
-        self.taken: list[tuple[LogPlace, bytes]] = []
+        self.taken: list[tuple[LogCursor, bytes]] = []
         self.listeners: list[Callable[[], None]] = []
         self.times: list[float] = []
 
     @property
     def is_complete(self) -> bool:
-        return not self.lacks
+        return not self.gaps
 
     def on_gap(self, listener: Callable[[], None]) -> None:
         self.listeners.append(listener)
 
     def skip(self, gap: Gap) -> None:
-        self.lacks.append(gap)
+        self.gaps.append(gap)
         for listener in self.listeners:
             listener()
 
@@ -59,21 +59,23 @@ class FakeHistory:
 
     async def flushed(self, index: int) -> None: ...
 
-    async def forget_expired(self, since_ms: int) -> None:
-        self.lacks = [gap for gap in self.lacks if gap.until_ms >= since_ms]
+    async def drop_expired_gaps(self, since_ms: int) -> None:
+        self.gaps = [gap for gap in self.gaps if gap.until_ms >= since_ms]
 
-    async def take(self, seal: TransferCodec, start: LogPlace, sealed: bytes) -> StoreResult:
+    async def store_message(
+        self, seal: TransferCodec, start: LogCursor, sealed: bytes
+    ) -> StoreResult:
         if sealed.startswith(b"damaged"):
             raise TransferMessageError("a piece of history arrived damaged")
-        for gap in self.lacks:
+        for gap in self.gaps:
             if gap.start <= start and start.entry <= gap.last_index:
-                end = LogPlace(min(start.entry + 10, int(sealed) + 1))
-                self.lacks.remove(gap)
-                self.lacks += subtract(gap, start, end)
+                end = LogCursor(min(start.entry + 10, int(sealed) + 1))
+                self.gaps.remove(gap)
+                self.gaps += subtract(gap, start, end)
                 self.taken.append((start, sealed))
                 self.times.append(asyncio.get_running_loop().time())
-                self.lacks.sort()
-                return StoreResult(end, 1, 0, self.lacks)
+                self.gaps.sort()
+                return StoreResult(end, 1, 0, self.gaps)
         raise HistoryError("nothing is lacking there")
 
 
@@ -122,7 +124,7 @@ class Members:
         return MemberHistory(self.cluster_id, 1_000, self.lacking[name])
 
     async def fetch_message(
-        self, base_url: str, start: LogPlace, last_index: int, since_ms: int
+        self, base_url: str, start: LogCursor, last_index: int, since_ms: int
     ) -> bytes:
         name = base_url.removeprefix("http://")
         self.asked.append((name, "piece", start.entry))
@@ -287,7 +289,7 @@ async def test_what_nobody_has_is_told_once_and_asked_for_now_and_then() -> None
         "so they are missing from the history"
     ]
     assert world.fetcher.activity == "unavailable"
-    assert world.history.lacks == [Gap(5, 0, 9, 9)]
+    assert world.history.gaps == [Gap(5, 0, 9, 9)]
     rounds = sum(who == "a" for who, what, _ in members.asked if what == "held")
     assert 50 < rounds < 80  # once a minute
     members.lacking["c"] = []

@@ -9,10 +9,10 @@ from typing import Any, cast
 
 from cluster.actors.maintenance.backup_scheduler import BackupPolicy, BackupScheduler
 from cluster.backup.layout_and_retention import OWNER_FILE, BackupFolder, FolderOwner, decode_owner
-from cluster.backup.log_archive import kept_files, read_entries
-from cluster.backup.node_interface import Source
+from cluster.backup.log_archive import archived_log_files, read_entries
+from cluster.backup.node_interface import BackupSource
 from cluster.consensus import ReadError, ReadFailure
-from cluster.consensus.members.member_list import first_members
+from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
 from cluster.machine import snapshot
 from cluster.machine.state import State
@@ -37,7 +37,7 @@ class FakeConsensus:
         with path.open("wb") as file:
             write_content(
                 file, cluster=CLUSTER, index=self.applied, term=1,
-                members=first_members(["a"]), chunks=snapshot.dump(State()),
+                members=initial_members(["a"]), chunks=snapshot.dump(State()),
             )  # fmt: skip
         self.newest_snapshot = SnapshotFile(path, self.applied, 1)
         return self.applied
@@ -105,28 +105,28 @@ class Rig:
         root.mkdir(exist_ok=True)
         self.raft = FakeRaft(root, applied, folders)
         self.backup_folder = BackupFolder(root / "shelf", CLUSTER.hex())
-        source = Source(cast(Any, self.raft.consensus), cast(Any, history), "a", "1", root)
+        source = BackupSource(cast(Any, self.raft.consensus), cast(Any, history), "a", "1", root)
         has_history = history is not None
         habits = BackupPolicy(root / "shelf", 3_600.0, keep, has_history, True, store, 3_600.0)
         clock = SimClock(asyncio.get_running_loop())
         self.backup_scheduler = BackupScheduler(cast(Any, self.raft), source, habits, clock)
 
     async def turn(self) -> None:
-        await self.backup_scheduler.turn()
+        await self.backup_scheduler.run_once()
 
     async def sent(self) -> None:
         """A turn that sends what there is, and the end of that."""
-        self.backup_scheduler._send_at = 0.0
+        self.backup_scheduler._upload_at = 0.0
         await self.turn()
-        assert self.backup_scheduler._sending is not None
-        await self.backup_scheduler._sending
+        assert self.backup_scheduler._upload_task is not None
+        await self.backup_scheduler._upload_task
 
     def kept(self) -> list[int]:
         if not self.backup_folder.folder.is_dir():
             return []
         return [
             i
-            for file in kept_files(self.backup_folder.folder)
+            for file in archived_log_files(self.backup_folder.folder)
             for i, _, _ in read_entries(file.path)
         ]
 

@@ -16,7 +16,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 from cluster.actors.maintenance import backup_scheduler as keeping
 from cluster.backup import open_bundle
 from cluster.backup.layout_and_retention import OWNER_FILE, FolderOwner
-from cluster.backup.log_archive import KeptLog, kept_files, read_entries
+from cluster.backup.log_archive import LogArchiveWriter, archived_log_files, read_entries
 from cluster.backup.object_store import Store
 
 
@@ -227,13 +227,13 @@ async def test_a_slow_store_does_not_hold_up_the_kept_log(
         for _ in range(3):
             rig.raft.apply(2)
             await rig.turn()
-        assert rig.backup_scheduler._is_sending()
+        assert rig.backup_scheduler._is_uploading()
         assert rig.kept() == list(range(2, 10))
         assert len(rig.backup_folder.full_backups()) == 1, "nor for ever the first whole backup"
     finally:
         goes_on.set()
-    assert rig.backup_scheduler._sending is not None
-    await rig.backup_scheduler._sending
+    assert rig.backup_scheduler._upload_task is not None
+    await rig.backup_scheduler._upload_task
     await rig.sent()
     assert len(Store(f"{STORE}/{CLUSTER.hex()}").sizes()) > 2
     await rig.backup_scheduler.on_stop()
@@ -302,11 +302,11 @@ async def test_what_is_written_is_a_backup(tmp_path: Path) -> None:
 
 
 def test_a_log_goes_on_in_another_file_when_its_folder_is_gone(tmp_path: Path) -> None:
-    log = KeptLog(tmp_path / "shelf")
+    log = LogArchiveWriter(tmp_path / "shelf")
     log.append([(1, 7, b"entry")])
     (tmp_path / "shelf").rename(tmp_path / "aside")
     log.append([(2, 7, b"entry")])
-    (file,) = kept_files(tmp_path / "shelf")
+    (file,) = archived_log_files(tmp_path / "shelf")
     assert [index for index, _, _ in read_entries(file.path)] == [2]
 
 

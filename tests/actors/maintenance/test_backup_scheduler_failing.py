@@ -86,7 +86,7 @@ async def test_a_log_or_a_backup_that_cannot_be_written_is_told_with_the_cure(
         raise OSError(code, os.strerror(code))
 
     with monkeypatch.context() as broken:
-        broken.setattr(keeping.KeptLog, "append", fail)
+        broken.setattr(keeping.LogArchiveWriter, "append", fail)
         broken.setattr(keeping, "write_file", fail)
         rig.raft.apply(1)
         await rig.turn()
@@ -128,7 +128,7 @@ async def test_a_folder_that_hangs_and_a_backup_that_is_overdue_are_noticed(
         assert goes_on.wait(60)
 
     with monkeypatch.context() as hanging:
-        hanging.setattr(keeping.KeptLog, "append", hang)
+        hanging.setattr(keeping.LogArchiveWriter, "append", hang)
         rig.raft.apply(1)
         turn = asyncio.create_task(rig.turn())
         try:
@@ -225,7 +225,7 @@ async def test_the_node_warns_where_people_look(tmp_path: Path) -> None:
     async with node_with(data, folder) as node, aiohttp.ClientSession() as session:
         await node.ready()
         assert node.services.backup_scheduler is not None
-        await node.services.backup_scheduler.turn()
+        await node.services.backup_scheduler.run_once()
         for path in ("/v1/cluster", "/readyz?verbose"):
             async with session.get(f"http://{node.settings.http}{path}") as answer:
                 warnings = (await answer.json())["warnings"]

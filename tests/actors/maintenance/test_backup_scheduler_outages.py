@@ -13,7 +13,7 @@ import pytest
 from backup_scheduler_rig import STORE, Rig, lived
 
 from cluster.actors.maintenance import backup_scheduler as keeping
-from cluster.backup.log_archive import KeptLog, kept_files, read_entries
+from cluster.backup.log_archive import LogArchiveWriter, archived_log_files, read_entries
 from cluster.backup.take_backup import OpenBackup
 from quorate.testing.simulation.node_clock import SimClock
 
@@ -96,8 +96,8 @@ async def test_old_backups_in_an_own_folder_do_not_pass_for_the_newest(tmp_path:
     assert again.backup_scheduler.gauges()["keeper_newest_backup_age_seconds"] == -1, (
         "not known yet"
     )
-    assert again.backup_scheduler._sending is not None
-    await again.backup_scheduler._sending
+    assert again.backup_scheduler._upload_task is not None
+    await again.backup_scheduler._upload_task
     await again.turn()
     assert again.backup_scheduler.gauges()["keeper_newest_backup_index"] == 60
     fsspec.filesystem("memory").store.clear()
@@ -201,10 +201,10 @@ async def test_a_log_that_cannot_be_closed_does_not_keep_a_node_from_stopping(
     rig.raft.apply(1)
     await rig.turn()
 
-    def broken(log: KeptLog) -> None:
+    def broken(log: LogArchiveWriter) -> None:
         raise OSError("the mount is gone")
 
-    monkeypatch.setattr(KeptLog, "close", broken)
+    monkeypatch.setattr(LogArchiveWriter, "close", broken)
     await rig.backup_scheduler.on_stop()
     assert "the mount is gone" in caplog.text
 
@@ -213,7 +213,7 @@ def test_a_file_that_fails_to_close_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its number is the next file's, which nothing of the log may get into."""
-    kept, close = KeptLog(tmp_path), os.close
+    kept, close = LogArchiveWriter(tmp_path), os.close
     kept.append([(1, 7, b"one")])
 
     def failing(file: int) -> None:
@@ -232,5 +232,5 @@ def test_a_file_that_fails_to_close_is_closed(
         kept.append([(2, 7, b"two")])
         assert (tmp_path / "journal").stat().st_size == 0
         other.write(b"its own")
-    found = [i for file in kept_files(tmp_path) for i, _, _ in read_entries(file.path)]
+    found = [i for file in archived_log_files(tmp_path) for i, _, _ in read_entries(file.path)]
     assert found == [1, 2]

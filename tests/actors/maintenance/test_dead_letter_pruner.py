@@ -10,9 +10,9 @@ from actor_rig import Rig, virtual
 
 from cluster.actors.maintenance.dead_letter_pruner import (
     LOG_INTERVAL_SECONDS,
-    QUEUES_FULL,
+    TOTAL_LIMIT_FACTOR,
     DeadLetterPruner,
-    tenant_shares,
+    purge_counts_by_tenant,
 )
 from cluster.actors.services_for_api import AttemptError
 from cluster.machine import snapshot
@@ -72,10 +72,10 @@ async def test_all_queues_together_are_bounded() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher, DeadLetterPruner(rig.raft, rig.proposer, 2)])
     few = await bury(rig, "few", 1)
-    for number in range(QUEUES_FULL):
+    for number in range(TOTAL_LIMIT_FACTOR):
         await bury(rig, f"q{number}", 2)
     state = rig.raft.state
-    assert len(state.tables.dead) == 2 * QUEUES_FULL
+    assert len(state.tables.dead) == 2 * TOTAL_LIMIT_FACTOR
     assert letters(rig, "few") == few
 
 
@@ -110,12 +110,12 @@ async def test_the_first_to_have_died_leaves_first_also_after_a_snapshot() -> No
 )
 def test_those_with_the_most_give(counts: tuple[int, ...], given: dict[str, int]) -> None:
     queues = {name: range(count) for name, count in zip("abc", counts, strict=True)}
-    assert tenant_shares(queues, (), 1_000, 1_000) == given
+    assert purge_counts_by_tenant(queues, (), 1_000, 1_000) == given
 
 
 def test_ten_thousand_queues_stay_within_the_bound() -> None:
     queues = {str(n): range(n % 400) for n in range(10_000)}
-    given = tenant_shares(queues, (), 100, 1_000 * 100)
+    given = purge_counts_by_tenant(queues, (), 100, 1_000 * 100)
     kept = [len(letters) - given.get(name, 0) for name, letters in queues.items()]
     assert 95_000 < sum(kept) <= 100_000
     assert max(kept) < 20
@@ -124,6 +124,6 @@ def test_ten_thousand_queues_stay_within_the_bound() -> None:
 
 def test_a_tenant_with_many_queues_takes_no_dead_letters_from_another() -> None:
     queues = {f"red.q{number}": range(100) for number in range(500)} | {"blue.q": range(100)}
-    given = tenant_shares(queues, {"red", "blue"}, 100, 1_000)
+    given = purge_counts_by_tenant(queues, {"red", "blue"}, 100, 1_000)
     assert "blue.q" not in given
     assert sum(given.values()) == 50_100 - 990

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from actor_rig import Rig, virtual
 
-from cluster.actors.maintenance.missing_leader_logging import AGAIN_S, GRACE_S, LeaderWatch
+from cluster.actors.maintenance.missing_leader_logging import GRACE_S, REPEAT_WARNING_S, LeaderWatch
 from cluster.consensus import PeerStatus, Role
 from cluster.raft_state import RaftState
 
@@ -28,8 +28,8 @@ async def test_an_election_is_not_worth_a_line(caplog: pytest.LogCaptureFixture)
     rig, watch = watched()
     await asyncio.sleep(GRACE_S / 2)
     rig.log.become(Role.LEADER)
-    await asyncio.sleep(2 * AGAIN_S)
-    assert (caplog.messages, watch.without_s()) == ([], 0.0)
+    await asyncio.sleep(2 * REPEAT_WARNING_S)
+    assert (caplog.messages, watch.leaderless_s()) == ([], 0.0)
 
 
 @virtual
@@ -43,14 +43,14 @@ async def test_what_lasts_is_told_with_who_is_there_and_when_it_is_over(
         "2 of 3 voters are connected, and 2 are needed; not connected: c"
     )
     assert caplog.messages == [told]
-    await asyncio.sleep(AGAIN_S)
+    await asyncio.sleep(REPEAT_WARNING_S)
     assert len(caplog.messages) == 2
-    assert watch.without_s() == pytest.approx(AGAIN_S + GRACE_S + 0.1)
+    assert watch.leaderless_s() == pytest.approx(REPEAT_WARNING_S + GRACE_S + 0.1)
     rig.log.become(Role.LEADER)
     assert caplog.messages[2:3] == ["me is the leader, after 63.1 s without a leader"]
     rig.log.become(Role.FOLLOWER)
     watch.stop()
-    await asyncio.sleep(2 * AGAIN_S)
+    await asyncio.sleep(2 * REPEAT_WARNING_S)
     assert sum("no leader for" in message for message in caplog.messages) == 2
 
 
@@ -79,7 +79,7 @@ async def test_a_lead_lost_to_a_loop_that_stood_still_names_the_cause(
     (told,) = caplog.messages
     assert "its event loop stood still for 400 ms" in told and "after 300 ms" in told
     for stood, asked in ((0.01, False), (0.4, True)):
-        stood_s, rig.raft.hands_over = stood, asked
+        stood_s, rig.raft.is_transferring = stood, asked
         rig.log.become(Role.LEADER)
         await asyncio.sleep(0.1)
         rig.log.become(Role.FOLLOWER)

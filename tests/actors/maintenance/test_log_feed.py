@@ -59,9 +59,9 @@ async def test_who_is_too_slow_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> No
     raft = Raft(monkeypatch)
     with feed_of(raft, 3) as feed:
         raft.listeners[0](4, 17, bytes(20))
-        assert not feed.is_late
+        assert not feed.is_cut_off
         raft.listeners[0](5, 17, bytes(20))
-        assert feed.is_late
+        assert feed.is_cut_off
         assert await feed.take(60) == b""
 
 

@@ -29,22 +29,22 @@ from cluster.machine.feature_level_support import (
     LEVEL_3,
     LEVEL_4,
     LEVEL_9,
-    Support,
+    LevelSupport,
 )
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.templates import TagTemplate
 
 DELAY_S = 100.0
-OLDER = Support(BASE_LEVEL)
-NEWER = Support(HIGHEST_LEVEL)
+OLDER = LevelSupport(BASE_LEVEL)
+NEWER = LevelSupport(HIGHEST_LEVEL)
 
 
-def peer(name: str, support: Support | None, *, connected: bool = True) -> PeerStatus:
+def peer(name: str, support: LevelSupport | None, *, connected: bool = True) -> PeerStatus:
     return PeerStatus(name, connected, support.meta() if support is not None else {}, 0, 0.0)
 
 
-async def leader(*others: PeerStatus, support: Support = NEWER) -> tuple[Rig, Upgrader]:
+async def leader(*others: PeerStatus, support: LevelSupport = NEWER) -> tuple[Rig, Upgrader]:
     """A leader of the release under test, in a cluster that was never raised."""
     rig = Rig(level=BASE_LEVEL)
     rig.raft.support = support
@@ -105,7 +105,7 @@ async def test_a_member_that_went_back_starts_the_delay_anew() -> None:
 @virtual
 async def test_a_new_cluster_has_nothing_to_go_back_to() -> None:
     """So it is raised as soon as all its members are there."""
-    born = Support(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
+    born = LevelSupport(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
     rig, _ = await leader(peer("b", born, connected=False), support=born)
     await asyncio.sleep(FAST_CHECK_PERIOD_S / 2)
     assert rig.raft.feature_level == BASE_LEVEL
@@ -116,7 +116,7 @@ async def test_a_new_cluster_has_nothing_to_go_back_to() -> None:
 
 @virtual
 async def test_nobody_meets_a_new_cluster_below_its_level() -> None:
-    born = Support(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
+    born = LevelSupport(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
     rig = Rig(level=BASE_LEVEL)
     rig.raft.support, rig.log.others = born, [peer("b", born)]
     levels = list[int]()
@@ -127,7 +127,7 @@ async def test_nobody_meets_a_new_cluster_below_its_level() -> None:
 
 @virtual
 async def test_any_member_can_hold_the_level() -> None:
-    held = Support(HIGHEST_LEVEL, held=BASE_LEVEL)
+    held = LevelSupport(HIGHEST_LEVEL, held=BASE_LEVEL)
     for rig, upgrader in (await leader(peer("b", held)), await leader(support=held)):
         await asyncio.sleep(2 * DELAY_S)
         assert rig.raft.feature_level == BASE_LEVEL
@@ -154,7 +154,7 @@ async def test_by_hand_nothing_is_waited_for_and_every_obstacle_is_named() -> No
     with pytest.raises(UpgradeRefused, match="never be lowered"):
         await upgrader.raise_now(BASE_LEVEL - 1)
     rig.log.others = [peer("b", NEWER)]
-    assert await upgrader.raise_now(None, is_trial=True) == HIGHEST_LEVEL
+    assert await upgrader.raise_now(None, is_dry_run=True) == HIGHEST_LEVEL
     assert rig.raft.feature_level == BASE_LEVEL
     assert await upgrader.raise_now(None) == rig.raft.feature_level == HIGHEST_LEVEL
     assert await upgrader.raise_now(HIGHEST_LEVEL) == HIGHEST_LEVEL
@@ -248,6 +248,6 @@ async def test_a_snapshot_above_the_level_is_refused_and_one_within_it_is_taken_
 
 
 def test_the_table_says_what_is_asked_for() -> None:
-    assert immediate_dispatch.LEVEL == COMMAND_LEVELS[c.AssignNew] == LEVEL_3
-    assert dispatcher.LEVEL == COMMAND_LEVELS[c.AssignMany] == LEVEL_4
-    assert completion_merging.LEVEL == COMMAND_LEVELS[c.CompleteMany] == LEVEL_4
+    assert immediate_dispatch.ASSIGN_NEW_LEVEL == COMMAND_LEVELS[c.AssignNew] == LEVEL_3
+    assert dispatcher.ASSIGN_MANY_LEVEL == COMMAND_LEVELS[c.AssignMany] == LEVEL_4
+    assert completion_merging.COMPLETE_MANY_LEVEL == COMMAND_LEVELS[c.CompleteMany] == LEVEL_4

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown
-from cluster.api.http.consistency import of_leader
+from cluster.api.http.consistency import run_with_leader_proof
 
 
 class Raft:
@@ -32,13 +32,13 @@ async def test_an_entry_of_the_same_term_proves_it_for_nothing() -> None:
     proof, raft, proposer = begun()
     proposer.committed_batch = 8
     await proof.confirm()
-    assert (proof.is_given, raft.asked) == (True, 0)
+    assert (proof.is_proven, raft.asked) == (True, 0)
 
 
 async def test_without_one_a_majority_is_asked() -> None:
     proof, raft, _ = begun()
     await proof.confirm()
-    assert (proof.is_given, raft.asked) == (True, 1)
+    assert (proof.is_proven, raft.asked) == (True, 1)
 
 
 async def test_another_term_proves_nothing_of_the_one_before() -> None:
@@ -52,7 +52,7 @@ async def test_another_term_proves_nothing_of_the_one_before() -> None:
 async def test_an_entry_of_another_term_may_have_done_what_is_asked() -> None:
     proof, raft, proposer = begun()
     raft.epoch, proposer.committed_batch = 7, 8
-    assert not proof.is_given
+    assert not proof.is_proven
     with pytest.raises(OutcomeUnknown):
         await proof.confirm()
 
@@ -65,7 +65,7 @@ async def test_a_committed_write_is_answered_although_leadership_was_then_transf
         raft.is_leader, raft.epoch = False, 0
         return "created"
 
-    assert await of_leader(proof, write) == "created"
+    assert await run_with_leader_proof(proof, write) == "created"
 
 
 async def test_a_commit_in_a_later_term_does_not_vouch_for_a_result() -> None:
@@ -76,4 +76,4 @@ async def test_a_commit_in_a_later_term_does_not_vouch_for_a_result() -> None:
         return "created"
 
     with pytest.raises(OutcomeUnknown):
-        await of_leader(proof, write)
+        await run_with_leader_proof(proof, write)

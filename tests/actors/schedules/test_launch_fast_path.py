@@ -8,7 +8,7 @@ import pytest
 from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.schedules import launch_fast_path
-from cluster.actors.schedules.launch_fast_path import PromptLauncher
+from cluster.actors.schedules.launch_fast_path import FastPathLauncher
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import AssignRun, FireSchedule, PutSchedule
@@ -21,7 +21,7 @@ EVERY_MS = 60_000
 
 async def leading(level: int = HIGHEST_LEVEL) -> Rig:
     rig = Rig(level)
-    on_time = PromptLauncher(rig.raft, rig.proposer, rig.clock, rig.immediate)
+    on_time = FastPathLauncher(rig.raft, rig.proposer, rig.clock, rig.immediate)
     await rig.lead(
         [
             Timekeeper(rig.raft, rig.proposer, rig.clock, on_time.launch),

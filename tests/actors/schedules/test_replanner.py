@@ -66,7 +66,7 @@ def replanned(rig: Rig) -> list[str]:
 async def test_the_first_leader_says_what_it_computes_with() -> None:
     rig = await leading()
     await asyncio.sleep(1)
-    assert rig.raft.state.releases == NOW
+    assert rig.raft.state.library_releases == NOW
 
 
 @virtual
@@ -95,7 +95,7 @@ async def test_another_tzdata_replans_zones_and_leaves_the_rest_alone() -> None:
     assert replanned(rig) == ["zoned"]
     assert next_of(rig, "zoned") in (noon_ms(rig) - HOUR_MS, noon_ms(rig) - 2 * HOUR_MS)
     assert next_of(rig, "utc") == wrong_ms
-    assert rig.raft.state.releases == NOW
+    assert rig.raft.state.library_releases == NOW
 
 
 @virtual
@@ -134,10 +134,10 @@ async def test_a_calendar_that_is_gone_is_forgotten() -> None:
     rig = await leading()
     await rig.proposer.propose(PutCalendar("de", [], []))
     await asyncio.sleep(1)
-    assert rig.raft.state.releases == f"{NOW}; calendars de:1"
+    assert rig.raft.state.library_releases == f"{NOW}; calendars de:1"
     await rig.proposer.propose(DeleteCalendar("de"))
     await asyncio.sleep(1)
-    assert rig.raft.state.releases == NOW
+    assert rig.raft.state.library_releases == NOW
 
 
 @virtual
@@ -187,7 +187,7 @@ async def test_a_schedule_that_is_due_is_launched_first() -> None:
     jobs = rig.raft.state.tables.jobs.values()
     assert [job.extra.nominal_ms for job in jobs if job.extra] == [due_ms]
     assert next_of(rig, "s") == noon_ms(rig)
-    assert rig.raft.state.releases == NOW
+    assert rig.raft.state.library_releases == NOW
 
 
 @virtual

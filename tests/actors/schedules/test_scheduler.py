@@ -289,10 +289,10 @@ async def test_a_tenant_with_all_the_jobs_that_it_may_have_gets_no_further_runs(
         )  # fmt: skip
     await asyncio.sleep(250)
     assert [len(fired(rig, name)) for name in "rbn"] == [2, 5, 5]
-    assert rig.raft.state.missed == {"quota": 3}
+    assert rig.raft.state.missed_occurrences == {"quota": 3}
     jobs = rig.raft.state.tables.jobs.values()
     (first, _) = [job.id for job in jobs if job.spec_row.spec.queue == "red.mail"]
     await rig.proposer.propose(CancelJobs([first], "done"))
     await asyncio.sleep(60)
-    assert rig.raft.state.missed == {"quota": 3}
+    assert rig.raft.state.missed_occurrences == {"quota": 3}
     await rig.resign()

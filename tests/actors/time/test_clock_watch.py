@@ -19,9 +19,9 @@ from cluster.actors.time.clock_skew_monitor import (
     PeerClockError,
     PeerClocks,
 )
-from cluster.clock import WAIT_MS, GuardedClock, Trust, Votes
+from cluster.clock import STEADY_AFTER_MS, GuardedClock, Trust, Votes
 from cluster.consensus import ConsensusConfig, PeerStatus, Role
-from cluster.consensus.members.member_list import MemberList, first_members
+from cluster.consensus.members.member_list import MemberList, initial_members
 from cluster.raft_state import RaftState
 from quorate.testing.simulation.node_clock import SimClock
 from tests.scripted_node import ScriptedLog
@@ -77,7 +77,7 @@ class ThreeLog(ScriptedLog):
         return [PeerStatus(i, True, {"http": i}, 0, 0.0) for i in ids]
 
     def members(self) -> MemberList:
-        return first_members(["me"] if self.alone else ["me", "b", "c"])
+        return initial_members(["me"] if self.alone else ["me", "b", "c"])
 
 
 class Rig:
@@ -194,9 +194,9 @@ async def test_clocks_that_jump_together_are_not_followed_at_once_and_followed_b
 ):
     rig = Rig()
     await rig.start()
-    await asyncio.sleep(WAIT_MS / 1000)
+    await asyncio.sleep(STEADY_AFTER_MS / 1000)
     all_jump(rig, 72 * HOUR_MS, Trust.JUMPED)
-    await asyncio.sleep(WAIT_MS / 1000 - 5)
+    await asyncio.sleep(STEADY_AFTER_MS / 1000 - 5)
     assert (rig.off_ms(), rig.watch.clock_status) == (0, "refused")
     rig.others.trust = {"b": Trust.STEADY, "c": Trust.STEADY}  # as they say after so long
     await asyncio.sleep(10)
@@ -215,7 +215,7 @@ async def test_nodes_of_one_host_have_one_clock_between_them() -> None:
     await rig.start()
     assert rig.watch.clock_status == "alone"
     all_jump(rig, HOUR_MS, Trust.JUMPED)
-    await asyncio.sleep(WAIT_MS / 1000 - 5)
+    await asyncio.sleep(STEADY_AFTER_MS / 1000 - 5)
     assert (rig.off_ms(), rig.watch.clock_status) == (0, "refused")
     await asyncio.sleep(10)
     assert (rig.off_ms(), rig.watch.clock_status) == (HOUR_MS, "alone")
@@ -383,7 +383,7 @@ async def test_other_releases_are_told_once_and_until_they_are_the_same(
 def sampled(node_id: str = "b", round_trip_ms: int = 10) -> PeerClocks:
     clocks = PeerClocks(BOUND_MS)
     answer = ClockAnswer(node_id=node_id, wall_ms=1_000_105, now_ms=1_000_105)
-    clocks.answered("b", answer, 100, 100 + round_trip_ms)
+    clocks.record_sample("b", answer, 100, 100 + round_trip_ms)
     return clocks
 
 
@@ -402,8 +402,8 @@ def test_a_doubtful_sample_is_thrown_away(clocks: PeerClocks) -> None:
 
 def test_an_old_sample_does_not_vote() -> None:
     clocks = sampled()
-    assert clocks.votes("a", ("a", "b"), 110 + FRESH_MS).others_ms
-    assert clocks.votes("a", ("a", "b"), 111 + FRESH_MS).others_ms == ()
+    assert clocks.votes("a", ("a", "b"), 110 + FRESH_MS).peer_bases_ms
+    assert clocks.votes("a", ("a", "b"), 111 + FRESH_MS).peer_bases_ms == ()
 
 
 def test_only_voters_vote_and_former_members_are_forgotten() -> None:
@@ -418,9 +418,9 @@ def test_only_voters_vote_and_former_members_are_forgotten() -> None:
 async def test_members_that_booked_other_things_are_named(caplog: pytest.LogCaptureFixture) -> None:
     rig = Rig()
     await rig.start()
-    agreement = rig.watch.agreement
+    agreement = rig.watch.divergence_check
     for index in range(1, 65):
-        agreement._note(index, 1_000 + index, b"")
+        agreement._record_digest(index, 1_000 + index, b"")
     assert rig.watch.answer().marks == {"64": 1_064}
     rig.others.marks = {"b": {"64": 1_064}, "c": {"128": 5}}  # c is ahead
     await asyncio.sleep(15)

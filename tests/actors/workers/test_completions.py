@@ -9,7 +9,7 @@ from actor_rig import Rig, virtual
 
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers import completion_merging as completions_module
-from cluster.actors.workers.completion_merging import LEVEL, Report
+from cluster.actors.workers.completion_merging import COMPLETE_MANY_LEVEL, Report
 from cluster.consensus import Role
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CompleteJobs, CompleteMany
@@ -102,7 +102,7 @@ async def test_a_command_that_is_refused_as_a_whole_is_taken_apart(
     rig = await busy(2)
     tasks = [complete(rig, 1, 1), complete(rig, 2, 2)]
     await asyncio.sleep(0)
-    gathered = rig.registry.completions._open
+    gathered = rig.registry.completions._open_merged
     assert gathered is not None
     rig.log.commit(1)
     await asyncio.sleep(0)
@@ -173,7 +173,7 @@ async def test_one_result_that_cannot_be_booked_is_said_to_be_so() -> None:
 
 @virtual
 async def test_below_its_level_each_worker_has_a_command_of_its_own() -> None:
-    rig = await busy(2, Rig(LEVEL - 1))
+    rig = await busy(2, Rig(COMPLETE_MANY_LEVEL - 1))
     tasks = [complete(rig, 1, 1), complete(rig, 2, 2, 7)]
     await asyncio.sleep(0)
     rig.log.release()

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.workers.failure_detector import HELD_MAX_MS, TOGETHER_MAX
+from cluster.actors.workers.failure_detector import DEFERRED_MAX_MS, LOSSES_PER_BATCH
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import REPORT_GRACE_MS
 from cluster.actors.workers.session import Session
@@ -164,11 +164,11 @@ async def test_an_attempt_that_its_worker_says_goes_on_is_not_begun_a_second_tim
     worker_id, sink = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work", timeout_ms=1_000))
     await asyncio.sleep(0.1)
-    rig.registry.overrunning(worker_id, [(job_id, 1)])
+    rig.registry.set_overrunning(worker_id, [(job_id, 1)])
     await keep_alive(rig, worker_id, 1.0 + OVERDUE_GRACE_MS / 1000 + 10)
     assert rig.raft.state.tables.jobs[job_id].state == lifecycle.RUNNING
     assert rig.registry.overrunning_jobs(worker_id) == [job_id]
-    rig.registry.overrunning(worker_id, [])
+    rig.registry.set_overrunning(worker_id, [])
     await keep_alive(rig, worker_id, SLACK_S)
     assert rig.raft.state.tables.jobs[job_id].failures == 1
     assert ("cancel", [(job_id, 1)]) in sink.events
@@ -180,8 +180,8 @@ async def test_an_attempt_that_never_ends_is_given_up_after_all() -> None:
     worker_id, _ = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work", timeout_ms=1_000))
     await asyncio.sleep(0.1)
-    rig.registry.overrunning(worker_id, [(job_id, 1)])
-    await keep_alive(rig, worker_id, HELD_MAX_MS / 1000 + OVERDUE_GRACE_MS / 1000 + 2)
+    rig.registry.set_overrunning(worker_id, [(job_id, 1)])
+    await keep_alive(rig, worker_id, DEFERRED_MAX_MS / 1000 + OVERDUE_GRACE_MS / 1000 + 2)
     assert rig.raft.state.tables.jobs[job_id].failures == 1
 
 
@@ -213,16 +213,16 @@ async def test_a_cancelled_job_that_goes_on_holds_what_it_has_as_long_as_one_out
     rig = await leading()
     worker_id, _, job_id = await cancelled(rig)
     stopping = rig.raft.state.tables.stopping
-    rig.registry.overrunning(worker_id, [(job_id, 1)])
+    rig.registry.set_overrunning(worker_id, [(job_id, 1)])
     await keep_alive(rig, worker_id, STOP_GRACE_MS / 1000 + 10)
     assert job_id in stopping.by_job
     await rig.resign()  # the next leader waits as long once more, and not for ever
     await rig.lead([rig.detector])
     await rig.registry.register(SPEC, worker_id, [(job_id, 1)], FakeSink())
-    rig.registry.overrunning(worker_id, [(job_id, 1)])
+    rig.registry.set_overrunning(worker_id, [(job_id, 1)])
     await keep_alive(rig, worker_id, STOP_GRACE_MS / 1000 + 10)
     assert job_id in stopping.by_job
-    await keep_alive(rig, worker_id, HELD_MAX_MS / 1000)
+    await keep_alive(rig, worker_id, DEFERRED_MAX_MS / 1000)
     assert not stopping.by_job
 
 
@@ -365,7 +365,7 @@ async def keep_alive(rig: Rig, worker_id: int, seconds: float) -> None:
 @virtual
 async def test_workers_that_fall_silent_together_are_lost_together() -> None:
     rig = await leading()
-    workers = [(await rig.worker(1))[0] for _ in range(2 * TOGETHER_MAX + 5)]
+    workers = [(await rig.worker(1))[0] for _ in range(2 * LOSSES_PER_BATCH + 5)]
     await asyncio.sleep(TTL_MS / 1000 + SLACK_S)
     before = len(rig.log.entries)
     await asyncio.sleep(SLACK_S)

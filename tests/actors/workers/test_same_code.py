@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.insight.scaling.worker_pools import SameCode
+from cluster.insight.scaling.worker_pools import UnlabelledPools
 
 
 class Task(str):
@@ -17,7 +17,7 @@ class Task(str):
 
 def test_a_release_that_joins_two_makes_them_one() -> None:
     keys = [("", ("q",), tasks) for tasks in (("a",), ("b",), ("a", "b"), ("c",))]
-    same = SameCode()
+    same = UnlabelledPools()
     for key in keys:
         same.add(key)
     assert [same.pool(key) for key in keys] == [keys[0]] * 3 + [keys[3]]
@@ -25,6 +25,6 @@ def test_a_release_that_joins_two_makes_them_one() -> None:
 
 def test_thousands_of_tasks_cost_each_of_them_a_few_steps() -> None:
     tasks = tuple(Task(number) for number in range(1_000))
-    same = SameCode()
+    same = UnlabelledPools()
     same.add(("", ("q",), tasks))
     assert Task.looked_up < 10 * len(tasks)

@@ -8,7 +8,7 @@ import pytest
 from actor_rig import GRACE_MS, SPEC, FakeSink, Rig, virtual
 
 from cluster.actors.services_for_api import AttemptError, NotLeader
-from cluster.actors.workers.registry import SEND_AWAY_S
+from cluster.actors.workers.registry import REDIRECT_DELAY_S
 from cluster.consensus import PeerStatus, Role
 from cluster.machine.commands import (
     CancelJobs,
@@ -88,10 +88,10 @@ async def test_an_old_attempt_beside_the_new_one_does_not_cost_the_new_one() -> 
     await rig.registry.release(worker_id, [job_id], [1])
     rig.registry.grant(worker_id, 1)
     await asyncio.sleep(0.05)
-    assert rig.registry.held(worker_id) == {job_id: 2}
+    assert rig.registry.held_attempts(worker_id) == {job_id: 2}
     _, drop = await rig.registry.register(SPEC, worker_id, [(job_id, 2), (job_id, 1)], FakeSink())
     assert drop == [(job_id, 1)]
-    assert rig.registry.held(worker_id) == {job_id: 2}
+    assert rig.registry.held_attempts(worker_id) == {job_id: 2}
 
 
 @virtual
@@ -132,7 +132,7 @@ async def test_losing_leadership_sends_every_worker_away() -> None:
     _, sink = await rig.worker(1)
     await rig.resign()
     assert rig.registry.sessions == {}
-    await asyncio.sleep(SEND_AWAY_S)
+    await asyncio.sleep(REDIRECT_DELAY_S)
     assert sink.events == [("moved", None)]  # nobody leads so far: it has to look for itself
 
 
@@ -146,7 +146,7 @@ async def test_workers_are_told_who_leads_as_soon_as_that_is_known() -> None:
     rig.log.leader_id = "n2"
     rig.log.on_role(Role.FOLLOWER, 2, "n2")
     assert sink.events == [("moved", "http://n2:8000")]
-    await asyncio.sleep(2 * SEND_AWAY_S)
+    await asyncio.sleep(2 * REDIRECT_DELAY_S)
     assert len(sink.events) == 1
 
 
@@ -295,7 +295,7 @@ async def test_what_a_lost_attempt_has_said_is_kept_with_it() -> None:
     worker_id, _, job_id = await running(rig)
     for text, is_all in (("said to another leader", False), ("one", True), ("two", False)):
         rig.registry.log(worker_id, [(job_id, 1, text, is_all)])
-    await rig.registry.lose(worker_id, "no heartbeat")
+    await rig.registry.remove_lost(worker_id, "no heartbeat")
     job = rig.raft.state.tables.jobs[job_id]
     assert job.extra is not None
     (attempt,) = job.extra.attempts or ()
@@ -311,12 +311,12 @@ async def test_jobs_that_lost_two_workers_together_are_not_all_blamed_for_it() -
     rig = await leading()
     jobs, said = rig.raft.state.tables.jobs, "its last words"
     worker_id, _, first = await running(rig, 3)
-    await rig.registry.lose(worker_id, "connection lost")
+    await rig.registry.remove_lost(worker_id, "connection lost")
     worker_id, sink = await rig.worker(3)
     await asyncio.sleep(0.05)
     assert len(sink.jobs) == 3
     rig.registry.log(worker_id, [(first, 2, said, False)])
-    await rig.registry.lose(worker_id, "connection lost")
+    await rig.registry.remove_lost(worker_id, "connection lost")
     assert [jobs[first + n].failures for n in range(3)] == [0, 0, 0]
     await asyncio.sleep(GRACE_MS / 1000)
     for _ in range(3 * (1 + JobSpec("").max_retries)):  # whoever asks for retries gets them
@@ -326,7 +326,7 @@ async def test_jobs_that_lost_two_workers_together_are_not_all_blamed_for_it() -
         rig.proposer.tick()
         await asyncio.sleep(GRACE_MS / 1000)
         assert len(sink.jobs) == 1
-        await rig.registry.lose(worker_id, "connection lost")
+        await rig.registry.remove_lost(worker_id, "connection lost")
     assert not jobs
 
 
@@ -337,7 +337,7 @@ async def test_beside_a_job_that_held_up_its_worker_no_other_one_is_to_blame() -
     assert rig.registry.blocked(worker_id, 30.0)
     told = AttemptError(first, 1, "timeout", "it held up its worker", False, None)
     assert await rig.registry.fail(worker_id, [told]) == []
-    await rig.registry.lose(worker_id, "connection lost")
+    await rig.registry.remove_lost(worker_id, "connection lost")
     neighbour = rig.raft.state.tables.jobs[first + 1]
     assert (neighbour.state, neighbour.failures) == (lifecycle.READY, 0)
 

@@ -109,7 +109,7 @@ async def test_a_cell_has_the_unapplied_keys_that_it_copied_from_home(api: Api) 
     )
     commands = [joined, cells.CopyDirectory(keys=(ADMIN,))]
     keyring = keyring_after(api, encode_entry(2, NOW_MS, commands, 0))
-    who = keyring.holder(f"{SECRET.text}@c2")
+    who = keyring.principal_for(f"{SECRET.text}@c2")
     assert who is not None and who.role == "admin" and not who.is_foreign
     assert not keyring.guest().rights
     assert cells.identity(api.node.raft.state) is None

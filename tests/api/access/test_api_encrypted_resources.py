@@ -140,7 +140,7 @@ async def test_an_answer_is_checked_against_encrypted_choices(cluster: Encrypted
     move = {"job_id": job_id, "attempt": 1, "number": 1, "kind": "wait", "name": 1, "wait": 1}
     await cluster("red", "POST", "/v1/steps", {"moves": [{**move, "question": question}]})
     (row,) = cluster.api.node.raft.state.tables.functions.questions.rows()
-    secret = cluster.api.node.proposer.sealer.data_keys.opened_text(row.secret)
+    secret = cluster.api.node.proposer.sealer.data_keys.decrypt_text(row.secret)
     link = f"/v1/answers/{row.id}-{secret}"
     assert (await cluster.api.get(link))["schema"] == question["schema"]
     assert (await cluster.api("POST", link, {"value": "other"})).status == 422

@@ -9,7 +9,12 @@ import pytest
 from acceptor_rig import Served, post
 from api_fakes import serving
 
-from cluster.api.access.bootstrap_admin_key import RECOVERY, ask_for_keys, read_first_key, recover
+from cluster.api.access.bootstrap_admin_key import (
+    RECOVERY_KEY_SETTING,
+    add_recovery_key,
+    enable_access_control,
+    read_first_key,
+)
 from cluster.machine.feature_level_support import LEVEL_6
 from cluster.preflight import NodeStartError
 
@@ -29,7 +34,7 @@ async def test_nothing_is_answered_before_the_key_is_known_either(tmp_path: Path
         unready = await api("GET", "/readyz")
         assert unready.status == 503 and "first_key_known" in unready.json["detail"]
         async with asyncio.timeout(60):
-            await ask_for_keys(api.node.services, read_first_key(file))
+            await enable_access_control(api.node.services, read_first_key(file))
         assert (await api("GET", "/v1/jobs")).status == 401
         assert (await api("GET", "/readyz")).status == 200
         me = await api.get("/v1/access", **shown)
@@ -46,7 +51,7 @@ async def test_who_lost_all_admin_keys_adds_one_by_a_setting(tmp_path: Path) -> 
         await api("POST", "/v1/access/init", {"grace_seconds": 0})
         assert (await api("GET", "/v1/keys", **shown)).status == 401
         async with asyncio.timeout(60):
-            await recover(api.node.services, read_first_key(file, RECOVERY))
+            await add_recovery_key(api.node.services, read_first_key(file, RECOVERY_KEY_SETTING))
         assert len((await api.get("/v1/keys", **shown))["items"]) == 2
 
 
@@ -57,8 +62,8 @@ async def test_a_recovery_key_with_the_id_of_another_key_is_reported(
     first.write_text(KEY)
     second.write_text("qrt_0_" + "7a" * 32)
     async with serving(tmp_path) as api, asyncio.timeout(60):
-        await ask_for_keys(api.node.services, read_first_key(first))
-        await recover(api.node.services, read_first_key(second, RECOVERY))
+        await enable_access_control(api.node.services, read_first_key(first))
+        await add_recovery_key(api.node.services, read_first_key(second, RECOVERY_KEY_SETTING))
     assert "already has another key with the id 0" in caplog.text
     assert "qrt_$(openssl rand -hex 4)_" in caplog.text
 

@@ -213,10 +213,10 @@ async def test_finished_jobs_of_a_deleted_tenant_leave_the_history(tenants: Tena
         await tenants(who, "POST", f"/v1/jobs/{ids[who]}/cancel")
         assert (await tenants.get(who, f"/v1/jobs/{ids[who]}"))["status"] == "cancelled"
     assert (await tenants("cluster", "DELETE", "/v1/tenants/red")).status == 204
-    await asyncio.gather(*tenants.api.node.history_recorder._erasing)
-    while history._upkeep.step():  # what its thread does in the next minute
+    await asyncio.gather(*tenants.api.node.history_recorder._erase_tasks)
+    while history._maintenance.step():  # what its thread does in the next minute
         pass
-    history._deleted.clear()  # The job is not merely hidden.
+    history._deleted_tenants.clear()  # The job is not merely hidden.
     assert (await tenants("cluster", "GET", f"/v1/jobs/{ids['red']}")).code == "unknown_job"
     assert (await tenants.get("cluster", f"/v1/jobs/{ids['blue']}"))["status"] == "cancelled"
 

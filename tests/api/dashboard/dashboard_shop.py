@@ -159,7 +159,7 @@ async def shop_node() -> AsyncIterator[str]:
     with TemporaryDirectory() as folder:
         async with Node(Settings(http=http, listen=raft, data=Path(folder), fsync=False)) as node:
             await node.ready()
-            node.series.fine.put_before(node.clock.now_ms() // STEP_MS - 1, busy_hour())
+            node.series.fine.backfill(node.clock.now_ms() // STEP_MS - 1, busy_hour())
             yield f"http://{http}"
 
 

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from cluster.api.dashboard.static_pages import PARTS, STATIC
+from cluster.api.dashboard.static_pages import ASSET_NAMES, STATIC
 
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 BYTES_MAX = 120_000
@@ -39,7 +39,7 @@ async def test_the_policy_lets_in_nothing_but_the_page(api):
 
 
 def test_the_page_is_small_and_turns_no_text_into_elements():
-    parts = {name: (STATIC / name).read_bytes() for name in [*PARTS, "index.html"]}
+    parts = {name: (STATIC / name).read_bytes() for name in [*ASSET_NAMES, "index.html"]}
     assert sum(len(gzip.compress(part)) for part in parts.values()) < BYTES_MAX
     vendored = {"preact.js", "hooks.js", "htm.js"}
     for name in parts.keys() - vendored:

@@ -8,7 +8,7 @@ import pytest
 from api_fakes import until
 
 from cluster.api.dashboard import job_count_event_stream
-from cluster.api.dashboard.job_count_event_stream import STREAM, WAITING_MAX, Reader
+from cluster.api.dashboard.job_count_event_stream import BUFFERED_EVENTS_MAX, STREAM, Reader
 
 
 @pytest.fixture(autouse=True)
@@ -71,11 +71,11 @@ async def test_who_comes_back_sees_nothing_older_than_before(api):
 
 def test_a_slow_reader_is_told_to_reload():
     reader = Reader()
-    for number in range(WAITING_MAX + 5):
+    for number in range(BUFFERED_EVENTS_MAX + 5):
         reader.send(b"%d" % number)
-        if reader.is_late:
+        if reader.is_cut_off:
             break
-    assert number == WAITING_MAX
+    assert number == BUFFERED_EVENTS_MAX
     assert reader.events.get_nowait() == job_count_event_stream.RELOAD
     assert reader.events.get_nowait() is None and reader.events.empty()
 

@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 import pytest
 from api_fakes import Answer, Api
 
-from cluster.api.hooks.webhook_routes import KEY, KNOWN_MS
+from cluster.api.hooks.webhook_routes import DEDUPLICATION_MS, IDEMPOTENCY_PREFIX
 from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
 
 SECRET = "known to the sender"
@@ -80,9 +80,11 @@ async def test_a_repetition_across_the_upgrade_starts_no_second_job(api: Api, se
     assert await is_new(b"1", "a")
     # A leader of the previous release looks for exactly this key.
     old_id = {"github": digest, "shopify": f"orders/paid {digest}", "token": "a"}[sender]
-    assert state.tables.requests.get(f"{KEY} h {hashlib.sha256(old_id.encode()).hexdigest()}")
+    assert state.tables.requests.get(
+        f"{IDEMPOTENCY_PREFIX} h {hashlib.sha256(old_id.encode()).hexdigest()}"
+    )
     api.node.set_level(LEVEL_12)
-    api.node.wall.advance(KNOWN_MS - 60_000)
+    api.node.wall.advance(DEDUPLICATION_MS - 60_000)
     assert not await is_new(b"1", "a")
     api.node.wall.advance(120_000)
     assert await is_new(b"2", "b")

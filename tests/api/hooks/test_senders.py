@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from multidict import CIMultiDict
 
-from cluster.api.hooks.provider_signatures import Received, Refused, read
+from cluster.api.hooks.provider_signatures import Received, Refused, verify_delivery
 from cluster.api.hooks.webhook_body_parsing import data_of
 
 SLACK = (
@@ -61,19 +61,19 @@ def test_a_documented_delivery_is_taken_and_a_forged_one_is_not(
     sender: str, secret: str, headers: dict[str, str], body: str, sent_s: int, id: str, event: str
 ) -> None:
     said = received(headers, body, sent_s + 299)
-    assert read(sender, ["another secret", secret], said)[:2] == (id, event)
+    assert verify_delivery(sender, ["another secret", secret], said)[:2] == (id, event)
     for forged in (
         received(headers, body + " ", sent_s),
         received({name: f"{text}0" for name, text in headers.items()}, body, sent_s),
         received({}, body, sent_s),
     ):
         with pytest.raises(Refused):
-            read(sender, [secret], forged)
+            verify_delivery(sender, [secret], forged)
     with pytest.raises(Refused, match="another secret"):
-        read(sender, ["another secret"], said)
+        verify_delivery(sender, ["another secret"], said)
     if sent_s:
         with pytest.raises(Refused, match="the request was signed 301 s ago"):
-            read(sender, [secret], received(headers, body, sent_s + 301))
+            verify_delivery(sender, [secret], received(headers, body, sent_s + 301))
 
 
 def stripe(body: str, sent_s: int, secret: str) -> str:
@@ -85,9 +85,12 @@ def test_stripe_signs_time_and_body() -> None:
     body, now_s = '{"id": "evt_1", "type": "invoice.paid"}', int(time.time())
     headers = {"Stripe-Signature": stripe(body, now_s, "whsec_new")}
     said = received(headers, body, now_s)
-    assert read("stripe", ["whsec_new", "whsec_old"], said)[:2] == ("evt_1", "invoice.paid")
+    assert verify_delivery("stripe", ["whsec_new", "whsec_old"], said)[:2] == (
+        "evt_1",
+        "invoice.paid",
+    )
     with pytest.raises(Refused, match="another secret"):
-        read("stripe", ["whsec_old"], said)
+        verify_delivery("stripe", ["whsec_old"], said)
 
 
 def test_an_order_that_is_created_and_paid_is_told_twice() -> None:
@@ -95,7 +98,7 @@ def test_an_order_that_is_created_and_paid_is_told_twice() -> None:
     ids = set()
     for topic in ("orders/create", "orders/paid", "orders/paid"):
         headers = {"X-Shopify-Hmac-Sha256": digest, "X-Shopify-Topic": topic}
-        said = read("shopify", ["s" * 9], received(headers, "{}", 0))
+        said = verify_delivery("shopify", ["s" * 9], received(headers, "{}", 0))
         assert said.event == topic
         ids.add(said.id)
     assert len(ids) == 2
@@ -105,8 +108,8 @@ def test_slack_is_answered_what_it_asks() -> None:
     body = '{"type": "url_verification", "challenge": "3eZbrw1a"}'
     digest = hmac.new(b"s" * 9, f"v0:100:{body}".encode(), "sha256").hexdigest()
     headers = {"X-Slack-Signature": f"v0={digest}", "X-Slack-Request-Timestamp": "100"}
-    said = read("slack", ["s" * 9], received(headers, body, 100))
-    assert said.challenge == "3eZbrw1a" and said.answers_only
+    said = verify_delivery("slack", ["s" * 9], received(headers, body, 100))
+    assert said.challenge == "3eZbrw1a" and said.is_test
 
 
 @pytest.mark.parametrize(

@@ -85,7 +85,7 @@ async def test_a_wait_at_the_leader_ends_with_its_client(served: Served, what: s
     def waits() -> bool:
         changes = next(value for key, value in node.app.items() if "member_changes" in str(key))
         return bool(
-            node.waiters._waiting or changes._listeners or node.registry.sessions[worker_id].credit
+            node.waiters._watchers or changes._listeners or node.registry.sessions[worker_id].credit
         )
 
     client = await served.connect()

@@ -84,7 +84,7 @@ async def test_half_a_request_behind_a_wait_does_not_end_it(served: Served) -> N
     assert (await client.answer())[0] == 201
     ordinary = b"GET /v1/jobs/1?wait=300 HTTP/1.1\r\nHost: here\r\nX-Nobody-Knows: this\r\n\r\n"
     client.send(ordinary + b"GET /li")
-    await until(lambda: served.node.waiters._waiting)
+    await until(lambda: served.node.waiters._watchers)
     (there,) = served.server.connections
     for _ in range(3):
         there._check_stalled()

@@ -182,7 +182,7 @@ class Nothing:
     """A history that has nothing."""
 
     is_complete = False
-    lacks = ()
+    gaps = ()
 
     def get(self, job_id):
         return None
@@ -207,7 +207,7 @@ async def test_a_follower_waits_for_a_job_by_itself(pair):
     await leader.submit()
     follower.node.log.apply(leader.node.log.entries[-1])
     waiting = asyncio.create_task(follower.get("/v1/jobs/1?wait=5&consistency=linearizable"))
-    while not follower.node.waiters._waiting:  # noqa: ASYNC110
+    while not follower.node.waiters._watchers:  # noqa: ASYNC110
         await asyncio.sleep(0)
     assert (await leader("POST", "/v1/jobs/1/cancel")).status == 200
     follower.node.log.apply(leader.node.log.entries[-1])

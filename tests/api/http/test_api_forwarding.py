@@ -310,7 +310,7 @@ async def test_a_leader_that_is_back_in_time_is_waited_for(api, node, monkeypatc
     async with leader_that(slow) as url:
         node.follow("a", url)
         request = asyncio.create_task(api("POST", "/v1/jobs", T))
-        await until(lambda: forwarding_of(node)._waiting)
+        await until(lambda: forwarding_of(node)._in_flight)
         node.follow(None)  # its connection broke; it still leads
         node.follow("a", url)
         asyncio.get_running_loop().call_later(0.06, struck.set)
@@ -332,10 +332,10 @@ async def test_an_earlier_change_of_leader_ends_no_later_request(api, node, monk
     async with leader_that(slow) as first, leader_that(slow) as second:
         node.follow("a", first)
         early = asyncio.create_task(api("POST", "/v1/jobs", T))
-        await until(lambda: len(forwarding_of(node)._waiting) == 1)
+        await until(lambda: len(forwarding_of(node)._in_flight) == 1)
         node.follow("b", second)
         late = asyncio.create_task(api("POST", "/v1/jobs", T))
-        waiting = forwarding_of(node)._waiting
+        waiting = forwarding_of(node)._in_flight
         await until(lambda: second in [asked for asked, _ in waiting.values()])
         node.follow(None)
         assert (await early).code == "outcome_unknown"
@@ -379,4 +379,4 @@ async def test_requests_that_wait_for_the_leader_are_bounded(api, node, monkeypa
         assert (answer.status, answer.code) == (503, "overloaded")
         node.follow(None)
         assert [(await each).code for each in waiting] == ["no_quorum"] * 2
-    assert forwarding_of(node)._waiting == {}
+    assert forwarding_of(node)._in_flight == {}

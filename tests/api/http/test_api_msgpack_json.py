@@ -11,7 +11,7 @@ import pytest
 from cluster.api import msgpack_to_json
 from cluster.api.errors import ProblemError
 from cluster.api.msgpack_to_json import to_json
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 
 
 def some_value(rng: random.Random, depth: int) -> Any:
@@ -32,7 +32,7 @@ def test_pieces_say_the_same_as_the_whole(monkeypatch: pytest.MonkeyPatch, seed:
     monkeypatch.setattr(msgpack_to_json, "ITEMS_AT_ONCE", 3)
     value = [some_value(random.Random(seed), 5) for _ in range(5)]
     raw = msgspec.msgpack.encode(value)
-    assert at_once(to_json(raw)) == msgspec.json.encode(msgspec.msgpack.decode(raw))
+    assert run_to_end(to_json(raw)) == msgspec.json.encode(msgspec.msgpack.decode(raw))
 
 
 LARGE = msgspec.msgpack.encode({"ids": ["x" * 50] * 1_000, "all": True})
@@ -52,7 +52,7 @@ LARGE = msgspec.msgpack.encode({"ids": ["x" * 50] * 1_000, "all": True})
 )
 def test_what_is_no_document_is_refused(raw: bytes, code: str) -> None:
     with pytest.raises(ProblemError) as refused:
-        at_once(to_json(raw))
+        run_to_end(to_json(raw))
     assert refused.value.code == code
 
 

@@ -164,7 +164,7 @@ async def test_a_wait_is_answered_as_by_the_ordinary_server(
     else:
         client.send(request("GET", "/v1/jobs/1" + ("" if end == "none" else "?wait=0.02")))
     status, headers, body = await client.answer()
-    assert (served.acceptor.waits.answered_total, served.node.waiters._waiting) == (1, {})
+    assert (served.acceptor.waits.answered_total, served.node.waiters._watchers) == (1, {})
     client.send(request("GET", "/v1/jobs/1", None, ORDINARY))
     expected = await client.answer()
     assert (status, {**headers, "Date": ""}, body) == (
@@ -204,7 +204,7 @@ async def test_a_wait_tells_nothing_after_its_key_was_revoked(
 async def test_a_wait_ends_with_its_client_and_with_the_node(served: Served) -> None:
     await submit(await served.connect(), b'{"name":"t"}')
     (await waiting(served)).close()
-    await until(lambda: not served.node.waiters._waiting)
+    await until(lambda: not served.node.waiters._watchers)
     client = await waiting(served)
     closing = asyncio.create_task(served.acceptor.close(60.0))
     assert (await client.answer())[2]["status"] == "pending"

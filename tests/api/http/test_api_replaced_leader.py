@@ -28,7 +28,9 @@ def name_of(row: Endpoint) -> str:
 
 
 def by_leader() -> list[Endpoint]:
-    return [row for row in TABLE if row.by_leader and name_of(row) not in ASKS_ANOTHER_SERVER_FIRST]
+    return [
+        row for row in TABLE if row.is_leader_only and name_of(row) not in ASKS_ANOTHER_SERVER_FIRST
+    ]
 
 
 def address(row: Endpoint) -> str:

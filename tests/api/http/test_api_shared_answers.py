@@ -9,7 +9,7 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
-from cluster.api.http.response_cache import SharedAnswers
+from cluster.api.http.response_cache import ResponseCache
 
 OLD = {"Cache-Control": "max-age=1"}
 
@@ -18,7 +18,7 @@ class Asked:
     """Counts what had to be answered anew."""
 
     def __init__(self, status: int = 200) -> None:
-        self.shared = SharedAnswers()
+        self.shared = ResponseCache()
         self.count = 0
         self.status = status
 

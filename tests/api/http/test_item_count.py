@@ -6,9 +6,9 @@ import pytest
 
 from cluster.api.errors import ProblemError
 from cluster.api.http import request_body_decoding
-from cluster.api.http.request_body_decoding import BodyDecoder, crowded_field, has_more
+from cluster.api.http.request_body_decoding import BodyDecoder, field_over_limit, has_more_items
 from cluster.clock import SystemClock
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from quorate.wire.schedules import ScheduleRequest
 
 ITEM = b'{"a":"b,c]\\"","d":[1,{"e":2}]}'
@@ -17,19 +17,19 @@ ITEM = b'{"a":"b,c]\\"","d":[1,{"e":2}]}'
 @pytest.mark.parametrize("before", [b" [", b'{ "jobs": ['])
 def test_only_items_of_the_list_count(before: bytes) -> None:
     after = b"]" if before == b" [" else b"]}"
-    assert not at_once(has_more(before + b" ,".join([ITEM] * 10) + after, 10))
-    assert at_once(has_more(before + b" ,".join([ITEM] * 11) + after, 10))
+    assert not run_to_end(has_more_items(before + b" ,".join([ITEM] * 10) + after, 10))
+    assert run_to_end(has_more_items(before + b" ,".join([ITEM] * 11) + after, 10))
 
 
 @pytest.mark.parametrize("raw", [b"", b"[", b'["a', b'["a\\', b'["\\"', b"[1,2", b"7" * 99_999])
 def test_what_is_cut_off_has_an_end(raw: bytes) -> None:
-    assert not at_once(has_more(raw, 10))
+    assert not run_to_end(has_more_items(raw, 10))
 
 
 @pytest.mark.parametrize("part", [b"x", b"\\n", b"\\\\"])
 def test_one_long_text_is_looked_at_in_parts(part: bytes) -> None:
     raw = b'["' + b"," * 10 + part * (1 << 20) + b'"]'
-    steps = sum(1 for _ in has_more(raw, 10))
+    steps = sum(1 for _ in has_more_items(raw, 10))
     assert steps > len(raw) // (request_body_decoding.BYTES_AT_ONCE + 32_768)
 
 
@@ -51,12 +51,12 @@ CROWDS = [
 def test_a_field_that_takes_some_items_is_not_decoded_with_many(
     raw: bytes, name: str | None
 ) -> None:
-    assert at_once(crowded_field(raw, {"any_of": 20})) == name
+    assert run_to_end(field_over_limit(raw, {"any_of": 20})) == name
 
 
 def test_nobody_looks_for_items_deeper_than_a_decoder_goes() -> None:
     raw = b'{"a":' * 200_000 + b"," * 10
-    assert sum(1 for _ in has_more(raw, 10)) == sum(1 for _ in crowded_field(raw, {})) == 1
+    assert sum(1 for _ in has_more_items(raw, 10)) == sum(1 for _ in field_over_limit(raw, {})) == 1
 
 
 async def test_a_crowd_is_refused_like_a_few_too_many() -> None:

@@ -6,7 +6,7 @@ from api_fakes import serving
 
 from cluster.api.jobs.many import batch_body
 from cluster.api.jobs.request_to_job_groups import group_jobs
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_5
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
@@ -160,11 +160,11 @@ def test_like_jobs_in_a_row_share_a_group(node):
         return [JobRequest(name="t", **f) for f in fields]
 
     like = requests({}, {}, {"queue": "q"}, {"queue": "q"}, {}, {"delay_seconds": 5.0})
-    grouped = at_once(group_jobs(like, 1, node.settings))
+    grouped = run_to_end(group_jobs(like, 1, node.settings))
     assert [len(group.payloads) for group in grouped.groups] == [2, 2, 1, 1]
     assert grouped.groups[3].run_at_ms == 5_001
     unlike = requests({"unique_key": "a"}, {"unique_key": "b"}, {})
-    keyed = at_once(group_jobs(unlike, 1, node.settings))
+    keyed = run_to_end(group_jobs(unlike, 1, node.settings))
     assert [group.unique_keys for group in keyed.groups] == [["a", "b"], None]
 
 
@@ -186,7 +186,7 @@ async def test_ten_thousand_mistakes_do_not_hold_the_node_up(api, monkeypatch):
 @pytest.mark.parametrize("media", ["application/json", "application/x-ndjson"])
 async def test_too_many_mistakes_are_refused_unexplained(api, monkeypatch, media):
     """A body of 8 MB holds a million, and the node hears nobody else meanwhile."""
-    monkeypatch.setattr(batch_body, "invalid", None)
+    monkeypatch.setattr(batch_body, "validation_problem", None)
     mistakes = [b'{"nam":1}'] * 10_001
     body = b"\n".join(mistakes) if "nd" in media else b"[" + b",".join(mistakes) + b"]"
     answer = await api("POST", "/v1/jobs/batch", body, type=media)
@@ -222,7 +222,7 @@ async def test_jobs_of_several_priorities_keep_their_places(api, node, level):
 def test_only_priorities_share_a_group():
     def grouped(*jobs):
         requests = [msgspec.convert({"name": "t", **job}, JobRequest) for job in jobs]
-        groups = at_once(group_jobs(requests, 1, Settings())).groups
+        groups = run_to_end(group_jobs(requests, 1, Settings())).groups
         return [(len(g.payloads), bytes(getattr(g, "priorities", b""))) for g in groups]
 
     assert grouped({}, {"priority": 1}, {}, {"priority": 1}) == [(4, b"\5\1\5\1")]

@@ -8,9 +8,13 @@ import pytest
 
 from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time_slicing import SLICE_MS
-from cluster.api.jobs.dead_letters.grouping_by_cause import OLD_MS, Scans, cleaned
+from cluster.api.jobs.dead_letters.grouping_by_cause import (
+    STALE_MS_MIN,
+    ScanCache,
+    normalize_message,
+)
 from cluster.api.jobs.many import replay_payload_patch
-from cluster.api.jobs.many.replay_payload_patch import merged, merged_payload
+from cluster.api.jobs.many.replay_payload_patch import merge_patch, merged_payload
 from cluster.clock import ManualClock
 from cluster.machine.state import State
 from quorate.wire.parsing.flags_encoded_as_whitespace import NAMED, SINGLE_ARGUMENT
@@ -153,7 +157,7 @@ async def test_what_no_worker_gets_is_told_with_its_reason(api):
     ],
 )
 def test_a_message_is_cleaned_of_what_varies(message, expected):
-    assert cleaned(message) == expected
+    assert normalize_message(message) == expected
 
 
 @pytest.mark.parametrize(
@@ -169,7 +173,7 @@ def test_a_message_is_cleaned_of_what_varies(message, expected):
 )
 def test_fields_are_merged_as_the_standard_says(payload, changes, expected):
     raw = {name: msgspec.Raw(msgspec.json.encode(value)) for name, value in changes.items()}
-    assert merged(payload, raw) == expected
+    assert merge_patch(payload, raw) == expected
 
 
 def test_a_merged_payload_is_read_as_before():
@@ -203,11 +207,11 @@ async def test_a_busy_node_looks_as_often_as_an_idle_one():
         await slices.step()
         return len(looked)
 
-    scans = Scans()
+    scans = ScanCache()
     assert await scans.find(services, "all", look, may_be_old=True) == 1
     state.totals.failed += 1
     assert await scans.find(services, "all", look, may_be_old=True) == 1
-    clock.advance(OLD_MS)
+    clock.advance(STALE_MS_MIN)
     assert await scans.find(services, "all", look, may_be_old=True) == 2
 
 

@@ -232,7 +232,7 @@ async def test_wait_answers_when_the_job_is_finished(api, node):
     worker = await api.worker()
     await worker.take()
     waiting = asyncio.create_task(api.get(f"/v1/jobs/{job_id}?wait=30"))
-    await until(lambda: node.waiters._waiting)
+    await until(lambda: node.waiters._watchers)
     await node.registry.complete(worker.id, [int(job_id)], [1], None, None)
     assert (await waiting)["status"] == "completed"
 
@@ -359,7 +359,7 @@ async def test_a_lost_attempt_keeps_its_last_lines_and_says_why_it_ended(api, no
     worker = await api.worker()
     await worker.take()
     node.services.live.add_log(int(job_id), 1, "half done")
-    await node.registry.lose(worker.id, "no heartbeat")
+    await node.registry.remove_lost(worker.id, "no heartbeat")
     (log,) = (await api.get(f"/v1/jobs/{job_id}/logs"))["items"]
     assert log == {"attempt": 1, "text": "half done\n[worker w1 was lost: no heartbeat]"}
 

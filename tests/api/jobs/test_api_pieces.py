@@ -40,7 +40,7 @@ async def test_readers_go_on_where_they_were_and_hear_of_what_is_gone(api, node,
     board = node.services.live.streams
 
     def send(number: int, texts: list[bytes], **more: Any) -> None:
-        board.take(worker.id, [PiecesItem(job_id, 1, number, texts, **more)])
+        board.add_chunks(worker.id, [PiecesItem(job_id, 1, number, texts, **more)])
 
     async def read(last_id: str = "") -> list[Any]:
         headers = {"Last-Event-ID": last_id} if last_id else {}
@@ -90,7 +90,7 @@ async def test_a_reader_who_takes_nothing_is_cut_off_and_holds_up_nobody(api, no
     async with api.client.get(path) as answer:
         for number in range(1, 101):
             item = PiecesItem(job_id, 1, number, [text])
-            node.services.live.streams.take(worker.id, [item])
+            node.services.live.streams.add_chunks(worker.id, [item])
             raw = b""
             while b"id: p1.%d\n" % number not in raw:
                 raw = raw[-100:] + await answer.content.readany()
@@ -106,7 +106,7 @@ async def test_what_no_node_has_any_more_is_a_gap(api, node, monkeypatch):
     await worker.take()
     for number in range(1, 101):
         item = PiecesItem(job_id, 1, number, [b"%d" % number])
-        node.services.live.streams.take(worker.id, [item])
+        node.services.live.streams.add_chunks(worker.id, [item])
     await node.registry.complete(worker.id, [job_id], [1], None, None)
     path = f"/v1/jobs/{job_id}/events"
     gap, first, *rest = told((await api("GET", path)).raw)
@@ -121,10 +121,10 @@ async def test_a_new_leader_takes_pieces_of_ended_jobs_from_who_ran_them(api, no
     await worker.take()
     await node.registry.complete(worker.id, [job_id], [1], None, None)
     path, board = f"/v1/jobs/{job_id}/events", node.services.live.streams
-    board.take(worker.id + 1, [PiecesItem(job_id, 1, 1, [b'"forged"'])])
+    board.add_chunks(worker.id + 1, [PiecesItem(job_id, 1, 1, [b'"forged"'])])
     assert told((await api("GET", path)).raw) == ["END"]
     item = PiecesItem(job_id, 1, 3, [b'"late"'])
-    board.take(worker.id, [item, PiecesItem(job_id, 1, 4, [], is_last=True)])
+    board.add_chunks(worker.id, [item, PiecesItem(job_id, 1, 4, [], is_last=True)])
     assert told((await api("GET", path, **{"Last-Event-ID": "p1.2"})).raw) == ["late", "END"]
 
 
@@ -147,7 +147,7 @@ async def test_a_worker_in_any_language_sends_pieces_by_requests(api, node):
 @pytest.mark.parametrize("text", [b"1\n\nevent: end", b"1,2", b"{", b""])
 def test_a_piece_is_one_json_value(text: bytes) -> None:
     with pytest.raises(ValueError, match="piece"):
-        pieces.check(PiecesItem(1, 1, 1, [text, b"1"]))
+        pieces.validate_chunks(PiecesItem(1, 1, 1, [text, b"1"]))
 
 
 async def second_attempt(api, node) -> tuple[int, Any]:
@@ -168,7 +168,7 @@ async def test_a_new_leader_reports_a_gap_only_if_the_earlier_attempt_sent_more(
     monkeypatch.setattr(pieces, "YOUNG_S", float("inf"))
     job_id, worker = await second_attempt(api, node)
     board = node.services.live.streams
-    board.take(
+    board.add_chunks(
         worker.id, [PiecesItem(job_id, 2, 1, [b"7"]), PiecesItem(job_id, 2, 2, [], is_last=True)]
     )
     await node.registry.complete(worker.id, [job_id], [2], None, None)
@@ -178,7 +178,7 @@ async def test_a_new_leader_reports_a_gap_only_if_the_earlier_attempt_sent_more(
             last = {"attempt": 1, "pieces": [], "number": count + 1, "is_last": True}
             await api("PUT", f"{path}/pieces", last)
         else:
-            board.take(worker.id, [PiecesItem(job_id, 1, count + 1, [], is_last=True)])
+            board.add_chunks(worker.id, [PiecesItem(job_id, 1, count + 1, [], is_last=True)])
         gaps = [("gap", {"pieces": None})] if count > 3 else []
         assert told(await answer.read()) == [*gaps, 7, "END"]
 

@@ -12,7 +12,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http import chunked_json as pieces
 from cluster.api.jobs.many import batch_body
 from cluster.api.jobs.many.batch_body import decode_batch
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from quorate.wire.jobs import JobRequest
 
 JSON, LINES = "application/json", "application/x-ndjson"
@@ -45,7 +45,7 @@ def _given(job: object) -> dict[str, object]:
 def read(body: bytes, kind: str = JSON) -> object:
     """All jobs and mistakes in a form that can be compared, or why there are none."""
     try:
-        items, pointer = at_once(decode_batch(body, kind, JOB_BYTES_MAX))
+        items, pointer = run_to_end(decode_batch(body, kind, JOB_BYTES_MAX))
     except ProblemError as problem:
         return problem.code
     told = [
@@ -90,7 +90,7 @@ def test_pieces_say_what_the_whole_says(seed: int, monkeypatch: pytest.MonkeyPat
 def test_a_mistake_in_a_long_text_has_its_place() -> None:
     body = b'[{"name":"t"},' * 1 + b'{"name":"t"},' * 50 + b'{"name":"t" "payload":1}]'
     with pytest.raises(ProblemError) as raised:
-        at_once(decode_batch(body, JSON, JOB_BYTES_MAX))
+        run_to_end(decode_batch(body, JSON, JOB_BYTES_MAX))
     assert raised.value.detail == f"JSON is malformed: expected ',' or '}}' (byte {len(body) - 13})"
 
 
@@ -100,7 +100,7 @@ def test_too_many_are_refused_before_all_are_read(monkeypatch: pytest.MonkeyPatc
     for job in ({"name": "t", "payload": 12345}, {"nmae": "t", "payload": 12345}):
         body = msgspec.json.encode([job] * 21)
         with pytest.raises(ProblemError, match="at most 20 jobs"):
-            at_once(decode_batch(body, JSON, JOB_BYTES_MAX))
+            run_to_end(decode_batch(body, JSON, JOB_BYTES_MAX))
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_a_job_that_takes_too_long_to_read_is_refused_alone(
 ) -> None:
     large = json.dumps({"name": "t", "payload": "x" * JOB_BYTES_MAX})
     body = before + between.join(['{"name":"a"}', large, '{"name":"b"}']) + after
-    items, _ = at_once(decode_batch(body.encode(), JSON, JOB_BYTES_MAX))
+    items, _ = run_to_end(decode_batch(body.encode(), JSON, JOB_BYTES_MAX))
     assert [getattr(item, "code", "taken") for item in items] == [
         "taken",
         "payload_too_large",

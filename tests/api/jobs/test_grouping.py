@@ -13,12 +13,12 @@ import pytest
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.errors import ProblemError
 from cluster.api.jobs import request_to_job_groups
-from cluster.api.jobs.description_and_metadata import KeysAndNotes, text_of
+from cluster.api.jobs.description_and_metadata import KeysAndNotes, encode_notes
 from cluster.api.jobs.keys_and_worker_requirements import job_keys_of
 from cluster.api.jobs.many import batch_body as alike
 from cluster.api.jobs.many.batch_body import Grouped, decode_batch
 from cluster.api.jobs.many.batch_submission import accepted
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Submitted
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.settings import Settings
@@ -57,8 +57,8 @@ SETTINGS = Settings(payload_max_bytes=4_000)
 
 
 def grouped(raw: bytes, now_ms: int = NOW_MS) -> Grouped:
-    items, _ = at_once(decode_batch(raw, "application/json", len(raw)))
-    return at_once(request_to_job_groups.group_jobs(items, now_ms, SETTINGS))
+    items, _ = run_to_end(decode_batch(raw, "application/json", len(raw)))
+    return run_to_end(request_to_job_groups.group_jobs(items, now_ms, SETTINGS))
 
 
 def told(found: Grouped) -> tuple[Any, ...]:
@@ -129,7 +129,7 @@ def test_notes_are_kept_whatever_is_said_of_keys(keys: dict[str, str] | None, co
     for sent in (apart, alike):
         found = grouped(json.dumps(sent, separators=(",", ":")).encode())
         notes = [beside(found, at)[1] for at in found.accepted]
-        assert notes == [text_of("why", {"order": "1"})] * count
+        assert notes == [encode_notes("why", {"order": "1"})] * count
 
 
 @pytest.mark.parametrize("first", [1, 990, 1_000, 65_999, 999_999, 123_456_789])

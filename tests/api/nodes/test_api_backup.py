@@ -19,8 +19,8 @@ from api_fakes import Api
 
 from cluster.backup import open_bundle
 from cluster.backup.__main__ import main as offline
-from cluster.backup.node_interface import Source
-from cluster.consensus.members.member_list import first_members
+from cluster.backup.node_interface import BackupSource
+from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
 from cluster.history import History
 from cluster.history.transfer.gaps import Gap
@@ -45,7 +45,7 @@ class Snapshots:
         index = self._raft.applied_index
         with self._path.open("wb") as file:
             write_content(
-                file, cluster=b"c" * 16, index=index, term=1, members=first_members(["a"]),
+                file, cluster=b"c" * 16, index=index, term=1, members=initial_members(["a"]),
                 chunks=snapshot.dump(self._raft.state),
             )  # fmt: skip
         self.newest_snapshot = SnapshotFile(self._path, index, 1)
@@ -61,7 +61,7 @@ def for_people(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 async def index(api: Api, tmp_path: Path) -> int:
     """A node that can be backed up, with a finished job; how far its log has come."""
-    source = Source(
+    source = BackupSource(
         cast(Any, Snapshots(api, tmp_path / "a.snap")), api.node.history, "a", "1", tmp_path
     )
     api.node.services.backups = source
@@ -193,7 +193,7 @@ async def test_a_restored_history_lacks_what_the_backup_lacked(
     found = {}
     for name, folder in data.items():
         history = History.open(folder / "history.sqlite", 0)
-        found[name] = list(history.lacks)
+        found[name] = list(history.gaps)
         assert (await history.exchange.progress_and_gaps()).complete_to == (
             index if name == "whole" else last
         )

@@ -74,7 +74,7 @@ async def test_accepting_reaches_the_leader(pair: tuple[Api, Api]) -> None:
 async def test_members_have_versions_and_skews(api: Api, node: ScriptedNode) -> None:
     node.log.add_peer("b")
     answer = ClockAnswer(node_id="b", wall_ms=NOW_MS + 1_500, now_ms=0, version="2", releases="t 2")
-    node.clocks.peers.answered("b", answer, 0, 0)
+    node.clocks.peers.record_sample("b", answer, 0, 0)
     for path in ("/v1/cluster", "/v1/cluster/members"):
         rows = {row["id"]: row for row in (await api.get(path))["members"]}
         own = rows[node.raft.node_id]

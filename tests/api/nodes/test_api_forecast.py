@@ -11,9 +11,13 @@ from api_fakes import Api
 from msgspec.structs import replace
 from tenants_rig import Tenants
 
-from cluster.api.forecast import _queue
+from cluster.api.forecast import _queue_forecast
 from cluster.history import pruning_and_merging as upkeep
-from cluster.insight.forecast.run_simulation import COMING, WORKERS, QueueResult
+from cluster.insight.forecast.run_simulation import (
+    UNKNOWN_ARRIVALS_NOTE,
+    UNKNOWN_WORKERS_NOTE,
+    QueueResult,
+)
 from quorate import Client, Scheduler, Worker
 from quorate.cli.cluster.forecast import lines
 from quorate.testing import local_node
@@ -63,10 +67,17 @@ def test_a_run_has_a_likely_end_and_one_for_nine_of_ten_cases() -> None:
 
 
 def test_on_the_first_day_it_tells_when_what_waits_is_done() -> None:
-    told = QueueResult("mail", 400, 1_764_597_600_000, 400, 0, [], 0, "", unknown=[COMING])
-    found = _queue(told)
-    assert (found.empty_at, found.unsure) == ("2025-12-01T14:00:00.000Z", [COMING])
-    assert _queue(replace(told, unknown=[COMING, WORKERS])).empty_at is None
+    told = QueueResult(
+        "mail", 400, 1_764_597_600_000, 400, 0, [], 0, "", unknown=[UNKNOWN_ARRIVALS_NOTE]
+    )
+    found = _queue_forecast(told)
+    assert (found.empty_at, found.unsure) == ("2025-12-01T14:00:00.000Z", [UNKNOWN_ARRIVALS_NOTE])
+    assert (
+        _queue_forecast(
+            replace(told, unknown=[UNKNOWN_ARRIVALS_NOTE, UNKNOWN_WORKERS_NOTE])
+        ).empty_at
+        is None
+    )
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from api_fakes import Api
 from cluster.actors.history.gap_fetcher import Fetcher, PeerBusyError, PeerRequestError
 from cluster.api.endpoint_framework import HISTORY_HEADER
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH, PeerHistoryClient
-from cluster.history.transfer.gaps import LogPlace
+from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.transfer_message import TransferCodec
 
 STALE = "/v1/jobs?consistency=stale"
@@ -149,7 +149,7 @@ async def test_a_piece_is_refused_by_a_node_that_lacks_it(
     answer = await api("GET", f"{TRANSFER_PATH}?index=5&last_index=9")
     assert (answer.status, answer.code) == (409, "history_lacking")
     with pytest.raises(PeerRequestError, match="409: this node's job history lacks log entry 5"):
-        await source.fetch_message(api.url, LogPlace(5), 9, 0)
+        await source.fetch_message(api.url, LogCursor(5), 9, 0)
     for query in ("index=0&last_index=9", "last_index=9", "index=1&last_index=9&after_id=-1"):
         assert (await api("GET", f"{TRANSFER_PATH}?{query}")).status == 422
 
@@ -157,9 +157,9 @@ async def test_a_piece_is_refused_by_a_node_that_lacks_it(
 async def test_a_piece_is_sealed_for_its_cluster(api: Api, source: PeerHistoryClient) -> None:
     index = await finish(api, 3)
     piece = TransferCodec("c1", None).open(
-        await source.fetch_message(api.url, LogPlace(1), index, 0)
+        await source.fetch_message(api.url, LogCursor(1), index, 0)
     )
-    assert (piece.rows, piece.start, piece.end) == (3, LogPlace(1), LogPlace(index + 1))
+    assert (piece.rows, piece.start, piece.end) == (3, LogCursor(1), LogCursor(index + 1))
 
 
 @pytest.mark.parametrize(
@@ -194,4 +194,4 @@ async def test_a_node_without_time_is_asked_again_later(source: PeerHistoryClien
     app.router.add_get(TRANSFER_PATH, serve)
     async with TestServer(app) as server:
         with pytest.raises(PeerBusyError, match="503: busy"):
-            await source.fetch_message(str(server.make_url("")).rstrip("/"), LogPlace(1), 2, 0)
+            await source.fetch_message(str(server.make_url("")).rstrip("/"), LogCursor(1), 2, 0)

@@ -16,7 +16,7 @@ from cluster.api.swagger_ui import FILES, STATIC
 from cluster.consensus import PeerStatus, ReadFailure, Role
 from cluster.consensus.read_only_views import Health
 from cluster.machine.commands import PutCalendar
-from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, Support
+from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, LevelSupport
 from cluster.machine.feature_level_support import HIGHEST_LEVEL as TOP
 from cluster.raft_state import RaftState
 
@@ -200,7 +200,7 @@ async def test_the_feature_level_is_shown_and_raised(api, node):
     assert shown["feature_level"] == known
     assert shown["members"][0]["feature_levels"] == [BASE_LEVEL, TOP]
     node.set_level(2)
-    node.log.add_peer("b", **Support(TOP, held=2).meta())
+    node.log.add_peer("b", **LevelSupport(TOP, held=2).meta())
     shown = await api.get("/v1/cluster")
     assert shown["feature_level"] == {**known, "level": 2, "willing": 2}
     assert [row["feature_level_max"] for row in shown["members"]] == [None, 2]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.nodes.outcome_and_cost_report import _notes, as_text
+from cluster.api.nodes.outcome_and_cost_report import _notes, escape_csv_cell
 from cluster.history import pruning_and_merging as upkeep
 from cluster.history.hourly_and_daily_totals import Total
 from cluster.machine.workers.attempt_cost import Spent
@@ -20,7 +20,10 @@ FORMULAS = ('=HYPERLINK("x")', "+1", "-1", "@SUM(A1)", "\t=1", "\r=1")
 
 
 def test_no_text_is_a_formula() -> None:
-    assert [as_text(text) for text in (*FORMULAS, "a=1")] == [*(f"'{t}" for t in FORMULAS), "a=1"]
+    assert [escape_csv_cell(text) for text in (*FORMULAS, "a=1")] == [
+        *(f"'{t}" for t in FORMULAS),
+        "a=1",
+    ]
 
 
 def test_what_lost_attempts_saved_is_not_passed_off_as_a_gain() -> None:

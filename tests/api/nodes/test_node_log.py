@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.backup import BackupError
-from cluster.backup.raft_log_download import NodeLog, is_log, unpack_log
+from cluster.backup.raft_log_download import LogExport, is_log_export, unpack_log
 from cluster.insight.replay.__main__ import main
 from quorate.clients.client import Client
 from quorate.testing import local_node
@@ -56,7 +56,7 @@ async def test_backups_are_sent_where_they_alone_reach_so_far(
     keep(backups, [(0, limited("bob", 50)), (60, limited("ann", 5))])
     async with local_node(data) as url, Client(url) as client:
         await client.backups.save(tmp_path / "all.tar")
-    with closing(NodeLog(data, START_MS, backups)) as log, file.open("wb") as tar:
+    with closing(LogExport(data, START_MS, backups)) as log, file.open("wb") as tar:
         tar.writelines(log.chunks())
     assert main(["bisect", "--until", "concurrency(mail) < 50", str(file)]) == 0
     assert json.loads(capsys.readouterr().out)["did"][0]["by"] == "ann (0123)"
@@ -69,6 +69,6 @@ def names_in(file: Path) -> list[str]:
 
 def test_a_file_that_is_cut_off_is_told(tmp_path: Path) -> None:
     (tmp_path / "log.tar").write_bytes(b"identity.json\0")
-    assert is_log(tmp_path / "log.tar")
+    assert is_log_export(tmp_path / "log.tar")
     with pytest.raises(BackupError, match="that a node exported, or is cut off"):
         unpack_log(tmp_path / "log.tar", tmp_path / "log")

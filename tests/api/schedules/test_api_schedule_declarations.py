@@ -137,5 +137,5 @@ async def test_the_leader_finishes_what_a_request_has_left(
     assert (await api("POST", f"/v1/undo/{undo_id}", {})).status == 200
     follower = DeclarationFollower(lambda: api.node.services)
     await follower.receive(None)
-    follower._cancel_call()
+    follower._cancel_timer()
     assert await options(api) == await options(api, "/v1/schedules/deleted") == ("mail", 20)

@@ -8,7 +8,7 @@ from api_fakes import serving
 from cluster.actors.schedules.scheduler import command_of, decision_of
 from cluster.actors.services_for_api import AttemptError
 from cluster.machine import snapshot
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import CompleteJobs
 from cluster.machine.invariants import check
 from cluster.machine.time import soon_due_estimate
@@ -54,7 +54,7 @@ async def fire(api, hours=0):
     node = api.node
     row = node.raft.state.tables.schedules["x"]
     node.wall.advance(row.next_fire_ms + hours * 3_600_000 - node.wall.now_ms())
-    decision = at_once(decision_of(node.raft.state, row, node.wall.now_ms(), 1_000))
+    decision = run_to_end(decision_of(node.raft.state, row, node.wall.now_ms(), 1_000))
     await node.proposer.propose(command_of(row, decision, ""))
 
 
@@ -392,5 +392,7 @@ async def test_an_encrypted_workflow_is_stored_once_and_its_placeholders_are_fil
 async def test_scaling_expects_the_first_steps_and_not_a_job_named_like_the_workflow(api):
     await store(api)
     state = api.node.raft.state
-    expected = soon_due_estimate._runs(state, "x", state.tables.schedules["x"].next_fire_ms)
+    expected = soon_due_estimate._estimated_runs(
+        state, "x", state.tables.schedules["x"].next_fire_ms
+    )
     assert [(kind[:2], count) for kind, count in expected] == [(("default", "t"), 1)]

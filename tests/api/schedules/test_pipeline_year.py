@@ -15,7 +15,7 @@ from cluster.actors.schedules.scheduler import command_of, decision_of
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Rejected
 from cluster.machine.shared_value_types import WorkerSpec
 
@@ -60,7 +60,7 @@ class Cluster:
         due_ms = self.state.tables.schedules["x"].next_fire_ms
         self.now_ms = max(self.now_ms, min(due_ms + late_ms, last_ms))
         row = self.state.tables.schedules["x"]
-        command = command_of(row, at_once(decision_of(self.state, row, self.now_ms, 1_000)), "")
+        command = command_of(row, run_to_end(decision_of(self.state, row, self.now_ms, 1_000)), "")
         self.commit(command)
         assert self.commit(command) is Rejected.STALE_FIRE  # as a new leader might repeat it
 

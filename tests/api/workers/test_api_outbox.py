@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, cast
 
 from cluster.api.workers import frame_codec
-from cluster.api.workers.stream import AT_ONCE_BYTES, PULSE_SLOTS, FrameQueue
+from cluster.api.workers.stream import SEND_NOW_BYTES_MAX, TICK_SLOTS, FrameQueue
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 TTL_S = 3.0
@@ -78,7 +78,7 @@ async def test_what_is_small_leaves_at_once_and_behind_what_waits() -> None:
     await asyncio.sleep(0)
     outbox.put(b"1")
     assert [frame for _, frame in wire.taken] == [b"1"]
-    outbox.put(b"2" * (AT_ONCE_BYTES + 1))
+    outbox.put(b"2" * (SEND_NOW_BYTES_MAX + 1))
     outbox.put(b"3")
     assert len(wire.taken) == 1
     await asyncio.sleep(0)
@@ -139,7 +139,7 @@ async def test_many_that_are_silent_are_spoken_to_at_few_moments() -> None:
     await asyncio.sleep(TTL_S / 3)
     moments = {round(at, 6) for wire in wires for at, _ in wire.taken[:1]}
     assert all(wire.taken for wire in wires)
-    assert len(moments) <= PULSE_SLOTS + 1
+    assert len(moments) <= TICK_SLOTS + 1
     for outbox, running in outboxes:
         outbox.close(None)
         await running

@@ -60,7 +60,7 @@ async def test_jobs_that_take_longer_than_they_used_to_ask_for_more(api: Api) ->
     worker = await api.worker(slots=60)
     await scaling(api)  # reads the history, which is empty
     times = api.node.services.scaling.times
-    times._of_lane, times._of_task = {("default", "t"): 0.1}, {"t": 0.1}
+    times._mean_by_lane, times._mean_by_task = {("default", "t"): 0.1}, {"t": 0.1}
     await submit(api, 600)
     jobs = await worker.take()
     assert len(jobs) == 60

@@ -12,9 +12,9 @@ from api_fakes import Api
 from cluster.history import hourly_and_daily_totals
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, write_totals
 from cluster.history.sqlite_store import Store, transaction
-from cluster.insight.scaling.arrival_prediction import DAY, STEP_MS, expected_jobs
+from cluster.insight.scaling.arrival_prediction import STEP_MS, STEPS_PER_DAY, expected_jobs
 
-NOW = 100 * DAY
+NOW = 100 * STEPS_PER_DAY
 WEEKDAYS_BEFORE_MONDAY = (3, 4, 5, 6, 7, 10, 11, 12, 13, 14)
 WEEKDAYS_BEFORE_SATURDAY = (1, 2, 3, 4, 5, 8, 9, 10, 11, 12)
 
@@ -32,13 +32,16 @@ WEEKDAYS_BEFORE_SATURDAY = (1, 2, 3, 4, 5, 8, 9, 10, 11, 12)
     ],
 )
 def test_a_peak_is_expected_if_it_repeats(days_ago: tuple[int, ...], jobs: int) -> None:
-    arrivals = Counter({NOW - days * DAY: 100 for days in days_ago})
+    arrivals = Counter({NOW - days * STEPS_PER_DAY: 100 for days in days_ago})
     assert expected_jobs(arrivals, NOW) == jobs
     assert expected_jobs(arrivals, NOW + 1) == 0
 
 
 def test_a_peak_may_move_by_ten_minutes() -> None:
-    assert expected_jobs(Counter({NOW - DAY: 100, NOW - 2 * DAY - 1: 80}), NOW) == 80
+    assert (
+        expected_jobs(Counter({NOW - STEPS_PER_DAY: 100, NOW - 2 * STEPS_PER_DAY - 1: 80}), NOW)
+        == 80
+    )
 
 
 def arrive(api: Api, peak_ms: int, days_ago: tuple[int, ...], jobs: int, queue: str) -> None:
@@ -87,10 +90,10 @@ def test_hourly_totals_of_tasks_outlive_those_of_tags(tmp_path: Path) -> None:
         keys = (Key(kind, "", "t", "completed") for kind in ("task", "tag"))
         write_totals(db, 0, 0, {(hour * HOUR_MS, key): Total(1) for key in keys}, [])
     assert [
-        len(hourly_and_daily_totals.stored(db, HOUR_MS, 0, kind)) for kind in ("task", "tag")
+        len(hourly_and_daily_totals.read_encoded(db, HOUR_MS, 0, kind)) for kind in ("task", "tag")
     ] == [360, 49]
     hourly_and_daily_totals.prune(db, 16 * DAY_MS)
-    assert len(hourly_and_daily_totals.stored(db, HOUR_MS, 0, "task")) == 49
+    assert len(hourly_and_daily_totals.read_encoded(db, HOUR_MS, 0, "task")) == 49
 
 
 async def test_a_minimum_raises_workers_and_slots(api: Api) -> None:

@@ -72,7 +72,7 @@ async def test_a_child_without_what_its_parent_has_is_waited_for(api: Api) -> No
 async def test_the_job_that_tries_whether_something_is_back(api: Api) -> None:
     one, other = await begin(api, 2)
     await api("POST", "/v1/tasks/t/breaker", {"open": True})
-    api.node.raft.state.tables.breakers.try_with(Subject("breaker", "t"), int(other))
+    api.node.raft.state.tables.breakers.start_probe(Subject("breaker", "t"), int(other))
     child = await api.submit()
     assert (await wait(api, one, job_id=child)).status == 204  # it began before, and tries nothing
     assert "needs the circuit breaker of t to close" in await refusal(api, other, job_id=child)

@@ -295,7 +295,7 @@ async def test_after_a_lost_worker_the_caller_has_to_say_who_it_is(api, node):
     first = await enlist(api)
     job_id = await api.submit(retry={"strategy": "fixed", "base_seconds": 0.1, "jitter": False})
     assert await poll(api, first, wait=5)
-    await node.registry.lose(int(first[1:]), "silent")
+    await node.registry.remove_lost(int(first[1:]), "silent")
     second = await enlist(api)
     assert [job["attempt"] for job in await poll(api, second, wait=5)] == [2]
     body = {"status": "success"}

@@ -55,15 +55,15 @@ def batch(first: int, size: int) -> Batch:
 
 def test_a_disk_is_called_full_while_terms_and_votes_still_fit() -> None:
     _, commit = a_rig(capacity_bytes=3000)
-    commit.tidy()
+    commit.do_housekeeping()
     index = 1
     while not commit.is_full:
         index += 1
-        commit.gather(batch(index, 200))
+        commit.add(batch(index, 200))
         assert commit.sync() is not None, "it was called full too late"
-        commit.tidy()
+        commit.do_housekeeping()
     for term in range(2, 5):
-        commit.gather(Batch(100 + term, index, list(hard_state(term, "b:1")), []))
+        commit.add(Batch(100 + term, index, list(hard_state(term, "b:1")), []))
         assert commit.sync() is not None
 
 
@@ -74,14 +74,14 @@ def test_what_did_not_fit_is_written_when_there_is_space_and_nothing_is_lost() -
     rig.flush()
     rig.append(30, size=200)
     for written in rig.batches:
-        commit.gather(written)
+        commit.add(written)
     assert commit.sync() is None
     assert commit.is_full
     assert commit.sync() is None
     rig.storage.capacity_bytes = 1 << 30
     last = commit.sync()
     assert last is rig.batches[-1]
-    commit.tidy()
+    commit.do_housekeeping()
     assert not commit.is_full
     rig.storage.power_loss(Nothing())
     rig.promised = rig.state()
@@ -100,7 +100,7 @@ async def test_an_idle_disk_thread_tries_again_when_a_write_does_not_fit() -> No
     first, second = batch(2, 20), batch(3, 20)
     disk.write(first)
     assert await durable.get() is first
-    await until(lambda: disk._is_tidy)
+    await until(lambda: disk._is_housekeeping_done)
     rig.files.write = never  # type: ignore[method-assign]
     disk.write(second)
     await until(lambda: disk.is_full)
@@ -124,7 +124,7 @@ def test_a_disk_that_fills_at_any_byte_keeps_every_promise(room: int) -> None:
     rig.append(6, size=200)
     rig.possible.append(rig.state())
     for written in rig.batches:
-        commit.gather(written)
+        commit.add(written)
     if commit.sync() is not None:
         rig.promised = rig.state()
     rig.storage.power_loss(Nothing())
@@ -214,13 +214,13 @@ def test_a_leader_names_a_successor_that_has_space(make: MakeWorld) -> None:
     world.win_election("b:1", "c:1")
     world.disk.is_full = True
     world.run()
-    assert world.core.space.successor() is None  # it may pass at once
+    assert world.core.space.transfer_target() is None  # it may pass at once
     world.receive("b:1", NoSpace(1))
     world.pass_time(0.25)
     world.receive("b:1", NoSpace(1))
     world.acknowledge("c:1", 1)
-    assert world.core.space.successor() == "c:1"
-    assert world.core.space.successor() is None  # not again and again
+    assert world.core.space.transfer_target() == "c:1"
+    assert world.core.space.transfer_target() is None  # not again and again
 
 
 def test_a_leader_refuses_while_a_majority_has_no_space(make: MakeWorld) -> None:

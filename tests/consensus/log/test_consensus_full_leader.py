@@ -22,10 +22,10 @@ def test_a_leader_without_space_gives_nobody_a_vote(
         for peer in ("b:1", "d:1"):
             world.acknowledge(peer, world.journal.last_index)
         world.pass_time(0.05)
-    assert world.core.roster.current.find("d:1").standing == "joining"  # type: ignore[union-attr]
+    assert world.core.member_tracker.current.find("d:1").standing == "joining"  # type: ignore[union-attr]
     world.core.space.log_is_stuck = False
     for _ in range(3):
         for peer in ("b:1", "d:1"):
             world.acknowledge(peer, world.journal.last_index)
         world.pass_time(0.05)
-    assert world.core.roster.current.find("d:1").standing == "voter"  # type: ignore[union-attr]
+    assert world.core.member_tracker.current.find("d:1").standing == "voter"  # type: ignore[union-attr]

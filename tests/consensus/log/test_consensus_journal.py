@@ -8,12 +8,12 @@ import pytest
 
 from cluster.consensus import ConsensusStartError, FatalError
 from cluster.consensus.log.disk_writer_thread import Batch, SegmentFiles
-from cluster.consensus.log.durable_position_file import COMMITTED, read_mark
+from cluster.consensus.log.durable_position_file import COMMIT_MAGIC, read_mark
 from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.journal import NO_OP, Journal
 from cluster.consensus.log.recovery import Recovered, read_journal, truncate_and_sync
 from cluster.consensus.snapshots.file import SnapshotFile
-from cluster.consensus.snapshots.receive_and_install import align
+from cluster.consensus.snapshots.receive_and_install import align_journal
 
 CLUSTER = b"c" * 16
 State = tuple[list[tuple[bytes, int, int]], int, str | None]
@@ -325,7 +325,7 @@ def test_a_snapshot_that_outran_the_journal_brings_its_term_along(tmp_path: Path
     disk.close()
     snapshot = SnapshotFile(tmp_path / "snap", 100, 5)
     again, disk = open_journal(tmp_path / "j")
-    align(again, snapshot)
+    align_journal(again, snapshot)
     again.start_flush()
     assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (5, None)
     disk.close()
@@ -339,7 +339,7 @@ def test_indexes_and_terms_beyond_32_bits_survive_a_restart(tmp_path: Path) -> N
     _, disk = open_journal(tmp_path / "j")
     disk.close()
     journal, disk = open_journal(tmp_path / "j")
-    align(journal, SnapshotFile(tmp_path / "snap", far, late))
+    align_journal(journal, SnapshotFile(tmp_path / "snap", far, late))
     append(journal, 2, term=late)
     disk.close()
     again, _ = open_journal(tmp_path / "j")
@@ -350,7 +350,7 @@ def test_indexes_and_terms_beyond_32_bits_survive_a_restart(tmp_path: Path) -> N
 
 def test_what_was_committed_and_durable_here_is_known_after_a_restart(tmp_path: Path) -> None:
     journal, disk = open_journal(tmp_path, fsync=True)
-    disk.files.committed = journal.durable_commit_index
+    disk.files.get_commit_index = journal.durable_commit_index
     append(journal, 3, term=0)
     journal.setRaftCommitIndex(3)
     disk.files.note_durable()
@@ -366,9 +366,9 @@ def test_what_was_committed_and_durable_here_is_known_after_a_restart(tmp_path: 
 
 def test_nothing_is_noted_of_a_life_that_may_not_come_to_be(tmp_path: Path) -> None:
     journal, disk = open_journal(tmp_path, fsync=True)
-    disk.files.committed = journal.durable_commit_index
+    disk.files.get_commit_index = journal.durable_commit_index
     journal.add(NO_OP, 2, 1)
     journal.start_flush()
     journal.setRaftCommitIndex(2)
     disk.files.note_durable()
-    assert read_mark(FILES, tmp_path, COMMITTED) == 0
+    assert read_mark(FILES, tmp_path, COMMIT_MAGIC) == 0

@@ -25,7 +25,7 @@ async def test_the_whole_log_can_be_read_though_the_node_has_dropped_most(tmp_pa
         data = cluster.nodes[0].config.data_dir
         assert len(list((data / "snapshots").glob("*.snap"))) == 2
         found = read_folder(data)
-        assert found.is_complete and found.past
+        assert found.is_complete and found.archived_segments
         assert [entry for _, entry in found.entries(0)] == entries(0, 240)
         all_indexes = [index for index, _ in found.entries(0)]
         assert len(found.snapshots) > 2
@@ -45,14 +45,14 @@ def kept(folder: Path, snapshots: int, age_s: float = 0, size: int = 100) -> Log
         for path in (snap, *files):
             path.write_bytes(bytes(size))
             os.utime(path, (at, at))
-        found.keep_snapshot(snap)
+        found.archive_snapshot(snap)
         for each, path in enumerate(files):
-            found.keep_segment(path, 20 * n + 10 * each + 2)
+            found.archive_segment(path, 20 * n + 10 * each + 2)
     return found
 
 
 def test_what_is_too_old_leaves_with_the_log_that_only_it_needs(tmp_path: Path) -> None:
-    kept(tmp_path, 5, 0.45 * DAY_S).tidy()
+    kept(tmp_path, 5, 0.45 * DAY_S).prune()
     found = list_archive(tmp_path / FOLDER)
     assert [each.index for each in found.snapshots] == [45, 65, 85]  # 45 was the state a day ago
     assert found.segments[0].base_index == 42
@@ -61,7 +61,7 @@ def test_what_is_too_old_leaves_with_the_log_that_only_it_needs(tmp_path: Path) 
 def test_what_is_too_much_leaves(tmp_path: Path) -> None:
     keeper = kept(tmp_path, 5)
     keeper._bytes_max = 700
-    keeper.tidy()
+    keeper.prune()
     assert [each.index for each in list_archive(tmp_path / FOLDER).snapshots] == [65, 85]
 
 
@@ -77,8 +77,8 @@ def test_what_stands_before_a_gap_is_of_no_use(tmp_path: Path) -> None:
     found = list_archive(tmp_path / FOLDER)
     found.segments[2].path.unlink()
     assert [each.index for each in list_archive(tmp_path / FOLDER).snapshots] == [45]
-    keeper.break_off(50)
-    assert past.BROKEN.fullmatch(next((tmp_path / FOLDER).iterdir()).name)
+    keeper.record_gap(50)
+    assert past.GAP_MARKER.fullmatch(next((tmp_path / FOLDER).iterdir()).name)
     assert list_archive(tmp_path / FOLDER) == ([], [])
 
 

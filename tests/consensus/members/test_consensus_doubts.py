@@ -24,7 +24,7 @@ def test_a_leader_whose_folder_a_member_doubts_makes_way_for_one_whom_it_knows(
         world.run()
         world.pass_time(seconds)
         world.acknowledge("b:1", world.journal.last_index)
-        return world.core.doubts.successor()
+        return world.core.doubts.transfer_target()
 
     assert refuse_and_wait(0.1) is None  # it may hear of the folder in a moment
     assert refuse_and_wait(0.5) == "b:1"
@@ -40,4 +40,4 @@ def test_who_answers_again_doubts_no_more(monkeypatch: pytest.MonkeyPatch, tmp_p
     world.pass_time(0.6)
     for peer in ("b:1", "c:1"):
         world.acknowledge(peer, world.journal.last_index)
-    assert world.core.doubts.successor() is None
+    assert world.core.doubts.transfer_target() is None

@@ -15,7 +15,12 @@ from stepped_simulation import Net, NetNode
 
 from cluster.consensus import ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.members.incarnation import UNNAMED, are_different_incarnations
-from cluster.consensus.members.member_list import MemberList, binding, config_entry, first_members
+from cluster.consensus.members.member_list import (
+    MemberList,
+    config_entry,
+    initial_members,
+    with_bound_folders,
+)
 from cluster.consensus.network.mesh import Connected, Refused
 from cluster.consensus.network.message_format import (
     AppendReply,
@@ -29,7 +34,7 @@ from cluster.consensus.snapshots.restored_data_folder import bootstrap, new_fold
 
 ABC = ("a:1", "b:1", "c:1")
 FOLDERS = {"a:1": "fa", "b:1": "fb", "c:1": "fc"}
-FIRST = first_members(ABC)
+FIRST = initial_members(ABC)
 LEFT_OVER = "left over from an earlier incarnation"
 
 
@@ -245,7 +250,7 @@ def test_a_log_without_a_life_keeps_nothing_that_its_leaders_log_lacks(
 ) -> None:
     world = World(monkeypatch, tmp_path)
     world.connect("b:1", "c:1")
-    other = config_entry(binding(FIRST, {"b:1": "fb"}, "two"))
+    other = config_entry(with_bound_folders(FIRST, {"b:1": "fb"}, "two"))
     world.append("b:1", 1, (1, 0), (NO_OP, 2, 1), (NO_OP, 3, 1), commit=2, life="")
     world.append("b:1", 1, (3, 1), (other, 4, 1), commit=2, life="two")
     log = [*log_of(NO_OP, config_entry(NAMED), PROPOSAL), (NO_OP, 5, 2)]
@@ -262,7 +267,9 @@ def test_a_name_that_differs_gives_way_when_entries_come_one_by_one(
     world = World(monkeypatch, tmp_path)
     world.connect("b:1", "c:1")
     world.append("b:1", 1, (1, 0), (NO_OP, 2, 1), life="")
-    world.append("b:1", 1, (2, 1), (config_entry(binding(FIRST, {}, "two")), 3, 1), life="two")
+    world.append(
+        "b:1", 1, (2, 1), (config_entry(with_bound_folders(FIRST, {}, "two")), 3, 1), life="two"
+    )
     log = [*log_of(NO_OP, config_entry(NAMED), PROPOSAL), (NO_OP, 5, 2)]
     for before, entry in pairwise([(b"", 1, 0), *log]):
         world.append("c:1", 2, before[1:], entry, commit=4, life="one")
@@ -303,11 +310,13 @@ def log_of(*commands: bytes) -> list[tuple[bytes, int, int]]:
     return [(command, index, 1) for index, command in enumerate(commands, 2)]
 
 
-NAMED = binding(FIRST, {"a:1": "fa"}, "one")
+NAMED = with_bound_folders(FIRST, {"a:1": "fa"}, "one")
 PROPOSAL = b"\x00job"
 NO_OP = b"\x01"
 # An earlier release writes three fields.
-UNNAMED_ENTRY = b"\x20" + msgspec.msgpack.encode([1, binding(FIRST, FOLDERS).members, []])
+UNNAMED_ENTRY = b"\x20" + msgspec.msgpack.encode(
+    [1, with_bound_folders(FIRST, FOLDERS).members, []]
+)
 
 
 @pytest.mark.parametrize(
@@ -317,9 +326,20 @@ UNNAMED_ENTRY = b"\x20" + msgspec.msgpack.encode([1, binding(FIRST, FOLDERS).mem
         ([NO_OP, config_entry(NAMED)], ""),  # its leader may have failed before it was committed
         ([NO_OP, config_entry(NAMED), NO_OP], ""),
         ([NO_OP, config_entry(NAMED), PROPOSAL], "one"),
-        ([NO_OP, config_entry(NAMED), config_entry(binding(NAMED, {"b:1": "fb"}))], "one"),
+        (
+            [NO_OP, config_entry(NAMED), config_entry(with_bound_folders(NAMED, {"b:1": "fb"}))],
+            "one",
+        ),
         ([NO_OP, UNNAMED_ENTRY, PROPOSAL], UNNAMED),
-        ([NO_OP, UNNAMED_ENTRY, PROPOSAL, config_entry(binding(FIRST, FOLDERS, "one"))], UNNAMED),
+        (
+            [
+                NO_OP,
+                UNNAMED_ENTRY,
+                PROPOSAL,
+                config_entry(with_bound_folders(FIRST, FOLDERS, "one")),
+            ],
+            UNNAMED,
+        ),
     ],
 )
 def test_a_folder_says_its_life_once_its_name_is_committed(
@@ -333,10 +353,10 @@ def test_a_name_that_was_not_committed_gives_way_to_the_next_leaders(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path, entries=log_of(NO_OP, config_entry(NAMED)), term=1)
-    other = binding(FIRST, {"b:1": "fb"}, "two")
+    other = with_bound_folders(FIRST, {"b:1": "fb"}, "two")
     world.connect("b:1")
     world.append("b:1", 2, (2, 1), (NO_OP, 3, 2), (config_entry(other), 4, 2), commit=2)
-    assert (world.core.roster.current.incarnation, world.network.told_life) == ("two", "")
+    assert (world.core.member_tracker.current.incarnation, world.network.told_life) == ("two", "")
     world.append("b:1", 2, (4, 2), (PROPOSAL, 5, 2), commit=4)
     assert world.network.told_life == "two"
     assert world.core.reason_to_refuse("c:1", "fc", "one") == "other_life"
@@ -361,7 +381,7 @@ def test_a_leader_takes_nothing_before_the_life_has_its_name(
     world.acknowledge("b:1", 3)
     world.acknowledge("b:1", 4)
     assert world.machine.entries == [b"job"] and len(answers) == 1
-    assert world.network.told_life == world.core.roster.current.incarnation != ""
+    assert world.network.told_life == world.core.member_tracker.current.incarnation != ""
 
 
 def test_a_leader_of_an_unnamed_life_takes_the_name_that_others_know(
@@ -372,7 +392,7 @@ def test_a_leader_of_an_unnamed_life_takes_the_name_that_others_know(
     world.network.lives = {"b:1": UNNAMED, "c:1": "known"}
     world.win_election("b:1")
     world.acknowledge("b:1", world.journal.last_index)
-    assert world.core.roster.current.incarnation == "known"
+    assert world.core.member_tracker.current.incarnation == "known"
 
 
 def test_a_life_that_an_earlier_release_forgot_gets_its_name_again(
@@ -389,10 +409,11 @@ def test_a_life_that_an_earlier_release_forgot_gets_its_name_again(
         world.network.lives = {"b:1": None, "c:1": UNNAMED if names else None}
         world.win_election("b:1")
         world.acknowledge("b:1", world.journal.last_index)
-        names.append(world.core.roster.current.incarnation)
+        names.append(world.core.member_tracker.current.incarnation)
     assert names[0] == names[1] != ""
     assert (
-        binding(FIRST, {**FOLDERS, "a:1": "of another life"}).incarnation_from_folders != names[0]
+        with_bound_folders(FIRST, {**FOLDERS, "a:1": "of another life"}).incarnation_from_folders
+        != names[0]
     )
 
 
@@ -401,8 +422,8 @@ def test_members_of_an_earlier_release_leave_the_name_out_and_it_stays(
 ) -> None:
     entries = log_of(config_entry(NAMED), PROPOSAL, UNNAMED_ENTRY)
     world = World(monkeypatch, tmp_path, entries=entries, term=1)
-    assert world.core.roster.current.incarnation == world.network.told_life == "one"
-    assert world.core.roster.current.find("c:1") is not None
+    assert world.core.member_tracker.current.incarnation == world.network.told_life == "one"
+    assert world.core.member_tracker.current.find("c:1") is not None
 
 
 @pytest.mark.parametrize(

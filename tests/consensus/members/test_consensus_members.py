@@ -9,17 +9,17 @@ import pytest
 from consensus_world import World
 
 from cluster.consensus import MembershipError, ProposalOutcome, Role
-from cluster.consensus.members.current_configuration import Roster
+from cluster.consensus.members.current_configuration import MemberTracker
 from cluster.consensus.members.member_list import (
     CONFIG,
     Member,
     MemberList,
-    binding,
     config_entry,
     decode_members,
     encode_members,
-    first_members,
+    initial_members,
     is_single_step,
+    with_bound_folders,
     with_member,
     with_voter,
     without_member,
@@ -35,7 +35,7 @@ from cluster.consensus.network.message_format import (
 
 MakeWorld = Callable[..., World]
 
-ABC = first_members(("a:1", "b:1", "c:1"))
+ABC = initial_members(("a:1", "b:1", "c:1"))
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_steps_change_one_voter_at_most() -> None:
     assert joined.voters == ABC.voters and joined.find("d:1") == Member("d:1", "joining")
     voting = with_voter(joined, "d:1")
     assert voting.voters == ("a:1", "b:1", "c:1", "d:1")
-    smaller = without_member(binding(voting, {"b:1": "f1"}), "b:1")
+    smaller = without_member(with_bound_folders(voting, {"b:1": "f1"}), "b:1")
     assert smaller.voters == ("a:1", "c:1", "d:1") and smaller.removed == (("b:1", "f1"),)
     assert is_single_step(joined, voting) and not is_single_step(ABC, voting)
     assert decode_members(encode_members(smaller)) == smaller
@@ -65,7 +65,7 @@ def test_steps_change_one_voter_at_most() -> None:
     [
         (lambda: with_member(ABC, "b:1", "joining"), "already_member"),
         (lambda: without_member(ABC, "x:1"), "not_a_member"),
-        (lambda: without_member(first_members(("a:1",)), "a:1"), "last_voter"),
+        (lambda: without_member(initial_members(("a:1",)), "a:1"), "last_voter"),
     ],
 )
 def test_impossible_steps_say_why(step: Callable[[], MemberList], code: str) -> None:
@@ -81,7 +81,7 @@ def test_an_unsound_configuration_is_refused(data: bytes) -> None:
 
 
 def test_a_folder_is_bound_for_good() -> None:
-    bound = binding(ABC, {"b:1": "f1"})
+    bound = with_bound_folders(ABC, {"b:1": "f1"})
     assert [bound.refusal("b:1", folder) for folder in ("f1", "f2")] == ["", "other_folder"]
     assert bound.refusal("c:1", "anything") == bound.refusal("stranger:1", "f1") == ""
     again = with_member(without_member(bound, "b:1"), "b:1", "joining")
@@ -89,20 +89,20 @@ def test_a_folder_is_bound_for_good() -> None:
 
 
 def test_the_roster_follows_the_log() -> None:
-    roster = Roster("a:1", ABC, 1)
+    roster = MemberTracker("a:1", ABC, 1)
     four = with_member(ABC, "d:1", "voter")
-    roster.appended(5, four)
+    roster.on_appended(5, four)
     assert roster.quorum == 3 and roster.voters == ("b:1", "c:1", "d:1")
     assert roster.at(4) == ABC and roster.at(5) == four
-    roster.cut_from(5)
+    roster.truncate_from(5)
     assert roster.current == ABC and roster.quorum == 2
     three = without_member(four, "c:1")
-    roster.appended(6, four)
-    roster.appended(7, three)
-    assert roster.links == ("b:1", "c:1", "d:1") and roster.voters == ("b:1", "d:1")
-    roster.settled(7)
-    assert roster.links == ("b:1", "d:1")
-    roster.cut_from(3)
+    roster.on_appended(6, four)
+    roster.on_appended(7, three)
+    assert roster.peers_to_connect == ("b:1", "c:1", "d:1") and roster.voters == ("b:1", "d:1")
+    roster.drop_superseded(7)
+    assert roster.peers_to_connect == ("b:1", "d:1")
+    roster.truncate_from(3)
     assert roster.current == three  # what is applied is never taken back
 
 
@@ -138,7 +138,7 @@ def test_a7_no_second_change_before_the_first_is_committed(make: MakeWorld, guar
         assert refused(world, "d:1") == "change_pending"
         world.acknowledge("b:1", world.journal.last_index)
     assert add(world, "d:1") == []
-    assert world.core.roster.current.ids == ("a:1", "b:1", "d:1")
+    assert world.core.member_tracker.current.ids == ("a:1", "b:1", "d:1")
 
 
 def test_a7_no_change_before_an_entry_of_the_own_term_is_committed(make: MakeWorld) -> None:
@@ -164,12 +164,12 @@ def test_a7_a_new_member_votes_only_when_it_has_caught_up(make: MakeWorld, guard
     world.connect("d:1")
     world.acknowledge("b:1", world.journal.last_index)
     assert ended == [ProposalOutcome.APPLIED]
-    assert ("d:1" in world.core.roster.voters) is not guarded
+    assert ("d:1" in world.core.member_tracker.voters) is not guarded
     if guarded:
         world.acknowledge("d:1", 10)
-        assert "d:1" not in world.core.roster.voters
+        assert "d:1" not in world.core.member_tracker.voters
         world.acknowledge("d:1", world.journal.last_index)
-        assert "d:1" in world.core.roster.voters and world.core.roster.quorum == 3
+        assert "d:1" in world.core.member_tracker.voters and world.core.member_tracker.quorum == 3
 
 
 def test_a_learner_is_sent_everything_and_counts_for_nothing(make: MakeWorld) -> None:
@@ -215,10 +215,10 @@ def test_a_configuration_counts_from_its_place_in_the_log(make: MakeWorld) -> No
     world.connect("b:1")
     four = with_member(ABC, "d:1", "voter")
     world.append("b:1", 1, (2, 1), (config_entry(four), 3, 1))
-    assert world.core.roster.quorum == 3 and world.network.peers == ("b:1", "c:1", "d:1")
+    assert world.core.member_tracker.quorum == 3 and world.network.peers == ("b:1", "c:1", "d:1")
     world.connect("c:1")
     world.append("c:1", 2, (2, 1), (b"\x00y", 3, 2))
-    assert world.core.roster.quorum == 2 and world.network.peers == ("b:1", "c:1")
+    assert world.core.member_tracker.quorum == 2 and world.network.peers == ("b:1", "c:1")
 
 
 def test_a_node_that_is_no_voter_never_campaigns(make: MakeWorld) -> None:
@@ -264,7 +264,7 @@ def test_a7_a_member_with_another_folder_is_not_let_in(make: MakeWorld, guarded:
     assert (world.core.reason_to_refuse("b:1", "wiped") == "other_folder") is guarded
 
 
-BOUND = binding(ABC, {"a:1": "fa", "b:1": "fb", "c:1": "fc"})
+BOUND = with_bound_folders(ABC, {"a:1": "fa", "b:1": "fb", "c:1": "fc"})
 
 
 def a_log_of(*steps: MemberList) -> list[tuple[bytes, int, int]]:
@@ -308,10 +308,10 @@ def test_a_member_is_known_by_its_folder_only_once_it_answers(make: MakeWorld) -
     world.network.folders = {"d:1": "of a dead process"}
     world.acknowledge("b:1", world.journal.last_index)
     world.pass_time(0.05)
-    assert world.core.roster.current.find("d:1") == Member("d:1", "joining", "")
+    assert world.core.member_tracker.current.find("d:1") == Member("d:1", "joining", "")
     world.network.folders = {"d:1": "new"}
     world.acknowledge("d:1", world.journal.last_index)
-    assert world.core.roster.current.find("d:1") == Member("d:1", "joining", "new")
+    assert world.core.member_tracker.current.find("d:1") == Member("d:1", "joining", "new")
 
 
 @pytest.mark.parametrize("joins", [False, True])
@@ -323,8 +323,8 @@ def test_who_is_to_be_added_does_not_end_because_somebody_is_behind(
     world.network.inbox.append(Refused("b:1", "other_folder"))
     world.run()
     assert bool(world.fatal) is not joins
-    rebound = binding(without_member(BOUND, "a:1"), {"b:1": "fb"})
-    rebound = binding(with_member(rebound, "a:1", "voter"), {"a:1": "new"})
+    rebound = with_bound_folders(without_member(BOUND, "a:1"), {"b:1": "fb"})
+    rebound = with_bound_folders(with_member(rebound, "a:1", "voter"), {"a:1": "new"})
     member = make(entries=a_log_of(BOUND, rebound), term=1)
     member.network.folders = {"a:1": "new"}
     member.network.inbox.append(Refused("b:1", "other_folder"))

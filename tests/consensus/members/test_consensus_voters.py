@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from consensus_world import World
 
-from cluster.consensus.members.current_configuration import Roster
-from cluster.consensus.members.member_list import binding, first_members
+from cluster.consensus.members.current_configuration import MemberTracker
+from cluster.consensus.members.member_list import initial_members, with_bound_folders
 from cluster.consensus.network.mesh import Received
 from cluster.consensus.network.message_format import AppendReply
 from cluster.consensus.public_types import MembershipError
@@ -27,12 +27,12 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MakeWorld:
 
 def test_a_node_that_joins_takes_a_state_from_before_it_was_added_for_old() -> None:
     """Seed 50003663: a member that had slept refused it, and it ended although it was expected."""
-    replaced = binding(first_members(("n1", "n2", "n3")), {"n1": "lost"})
-    roster = Roster("n1", replaced, 66)
-    assert roster.expects_this("new", joins=True)
-    assert not roster.expects_this("new", joins=False)
-    roster.appended(78, binding(replaced, {"n1": "new"}))
-    assert roster.expects_this("new", joins=False)
+    replaced = with_bound_folders(initial_members(("n1", "n2", "n3")), {"n1": "lost"})
+    roster = MemberTracker("n1", replaced, 66)
+    assert roster.expects_own_folder("new", joins=True)
+    assert not roster.expects_own_folder("new", joins=False)
+    roster.on_appended(78, with_bound_folders(replaced, {"n1": "new"}))
+    assert roster.expects_own_folder("new", joins=False)
 
 
 def test_what_the_voters_until_now_hold_is_committed_before_there_are_more(make: MakeWorld) -> None:
@@ -51,12 +51,12 @@ def test_what_the_voters_until_now_hold_is_committed_before_there_are_more(make:
     last, term = world.journal.last_index, world.engine.term
     assert world.journal.durable_index < last
     committed: list[int] = []
-    world.core.roster.on_change = lambda: committed.append(world.engine.commit_index)
+    world.core.member_tracker.on_change = lambda: committed.append(world.engine.commit_index)
     for peer in ("b:1", "c:1", "d:1"):
         reply = AppendReply(term, 99, last + 1, False, True)
         world.network.inbox.append(Received(peer, world.network.epoch(peer), reply, b""))
     world.run()
-    assert "d:1" in world.core.roster.voters
+    assert "d:1" in world.core.member_tracker.voters
     assert committed[0] == last
 
 

@@ -132,7 +132,7 @@ async def test_a_flood_without_tls_handshakes_is_bounded_too(tmp_path: Path) -> 
         counted = mesh.counters.dropped
         assert counted["handshake_timeout"] + counted["too_many_strangers"] == 80
         assert len(mesh._pending) == 0
-        await until(lambda: not mesh._welcomes)
+        await until(lambda: not mesh._accept_tasks)
 
 
 async def test_before_its_hello_nobody_may_send_a_large_frame() -> None:
@@ -199,9 +199,9 @@ def test_a_connection_gone_before_it_was_accepted_is_no_reason_to_stop() -> None
     listener = Listener("127.0.0.1:0", Counters(), protected=False)
     listener.bind()
     try:
-        listener._failed(OSError(errno.ECONNABORTED, "gone"))
+        listener._on_accept_error(OSError(errno.ECONNABORTED, "gone"))
         assert listener._counters.errors == {"accept_econnaborted": 1}
-        assert listener._pause is None
+        assert listener._resume_timer is None
     finally:
         listener.release()
 

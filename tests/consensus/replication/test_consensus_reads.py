@@ -320,7 +320,7 @@ def test_a_read_says_in_time_what_was_missing(make: MakeWorld) -> None:
     unanswered = Reader(world, timeout_ms=50)
     world.pass_time(0.07)
     assert unanswered.reason is ReadFailure.NO_ANSWER
-    ask = world.core.reads._asked
+    ask = world.core.reads._pending_request
     assert ask is not None
     world.receive("b:1", ReadAnswer(ask.seq, 9))
     assert patient.answer is None

@@ -48,11 +48,11 @@ def test_others_run_while_an_entry_is_booked(
     world.finish_disk()
     for _ in range(STEPS):
         world.core.run()
-        assert world.core.applier.is_midway
+        assert world.core.applier.is_mid_entry
         assert (world.engine.applied_index, told) == (before, [])
     world.core.run()
     assert (world.engine.applied_index, told) == (before + 1, [ProposalOutcome.APPLIED])
-    assert not world.core.applier.is_midway
+    assert not world.core.applier.is_mid_entry
     assert world.machine.entries == [b"x"]
 
 
@@ -65,7 +65,7 @@ def test_who_waits_for_an_entry_has_a_turn_before_the_next(
     world.pass_time(0.1)
     for entry in (b"x", b"y"):
         world.core.propose(entry, lambda outcome, result: None)
-    while not world.core.applier.is_midway:
+    while not world.core.applier.is_mid_entry:
         world.core.run()
         world.finish_disk()
     world.finish_disk()
@@ -91,7 +91,7 @@ def test_a_node_that_ends_gives_up_the_entry(
     assert world.machine.entries == [b"a part"]
     world.core.fail("the disk broke")
     assert world.machine.entries == []
-    assert world.core.applier.is_midway
+    assert world.core.applier.is_mid_entry
 
 
 async def test_a_snapshot_waits_for_the_whole_entry(tmp_path: Path) -> None:

@@ -122,8 +122,8 @@ async def test_a_leader_does_not_send_a_rotten_snapshot_for_ever(
         assert await cluster.all_equal() == entries(0, 125)
         assert leader.consensus.status()["errors"]["rotten_snapshot"] == 1  # type: ignore[index]
         snapshotter = leader.consensus._snapshotter
-        if snapshotter is not None and snapshotter._examination is not None:
-            await snapshotter._examination  # the follower may have the new one before this ends
+        if snapshotter is not None and snapshotter._verify_task is not None:
+            await snapshotter._verify_task  # the follower may have the new one before this ends
         assert rotten not in [snapshot.index for snapshot in snapshots_of(leader)]
 
 

@@ -13,7 +13,7 @@ from consensus_helpers import SMALL, TestNode, entries, running, until
 
 from cluster.consensus import ConsensusStartError, ProposalOutcome, SnapshotError
 from cluster.consensus.log.file_system_interface import FILES
-from cluster.consensus.members.member_list import first_members
+from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.message_format import SnapshotChunk, SnapshotReply
 from cluster.consensus.snapshots.file import (
     SnapshotFile,
@@ -27,7 +27,7 @@ from cluster.consensus.snapshots.send import SnapshotSender
 from cluster.consensus.snapshots.store import SnapshotStore
 
 CLUSTER = b"c" * 16
-MEMBERS = first_members(("a:1", "b:1", "c:1"))
+MEMBERS = initial_members(("a:1", "b:1", "c:1"))
 
 
 def list_snapshots(folder: Path) -> list[SnapshotFile]:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.policy.timing.tzdata_and_calendar_versions import Basis, Change
+from cluster.policy.timing.tzdata_and_calendar_versions import InputVersions, VersionChange
 from cluster.schedule_timing_types import Plan, Trigger
 
 RELEASES = "tzdata 2026.2, croniter 7.0.0"
-BASIS = Basis.of(RELEASES, {"de": 3, "a: b%": 1})
+BASIS = InputVersions.of(RELEASES, {"de": 3, "a: b%": 1})
 UTC_CRON = Plan((Trigger(cron="0 0 * * *"),))
 UTC_EVERY = Plan((Trigger(every_ms=1_000),))
 ZONED = Plan((Trigger(every_ms=1_000),), timezone="Europe/Berlin")
@@ -16,9 +16,9 @@ GERMAN = Plan((Trigger(every_ms=1_000),), calendars=("de",))
 
 
 def test_the_text_can_be_read_again() -> None:
-    assert Basis.read(BASIS.text) == BASIS
-    assert Basis.of(RELEASES, {}).text == RELEASES
-    assert Basis.read("") == Basis({}, {})
+    assert InputVersions.read(BASIS.text) == BASIS
+    assert InputVersions.of(RELEASES, {}).text == RELEASES
+    assert InputVersions.read("") == InputVersions({}, {})
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_the_text_can_be_read_again() -> None:
     ],
 )
 def test_a_change_concerns_who_uses_what_changed(old: str, concerned: list[Plan]) -> None:
-    change = Change.between(Basis.read(old), BASIS)
+    change = VersionChange.between(InputVersions.read(old), BASIS)
     plans = (UTC_CRON, UTC_EVERY, ZONED, GERMAN)
     assert [plan for plan in plans if change.affects(plan)] == concerned
     assert bool(change) == bool(concerned)

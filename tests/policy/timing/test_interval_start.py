@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from random_crons import ZONES, expression, instant_s
 
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.policy.timing import Occurrence, interval_start, walk_in_steps
 from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 
@@ -36,10 +36,10 @@ def test_it_agrees_with_the_forward_walk(seed):
         )
         plan = Plan((Trigger(expression(rng)),), timezone=zone, **more)
         calendars = {"c": frozenset((today + 1, today + 2))}
-        walk = islice(walk_in_steps(plan, "s", after_ms, calendars, jumps=True), 200)
+        walk = islice(walk_in_steps(plan, "s", after_ms, calendars, skip_omitted=True), 200)
         times = [*islice((each.nominal_ms for each in walk if isinstance(each, Occurrence)), 5)]
         for before_ms, nominal_ms in pairwise(times):
-            assert at_once(interval_start(plan, "s", nominal_ms, calendars)) == before_ms, plan
+            assert run_to_end(interval_start(plan, "s", nominal_ms, calendars)) == before_ms, plan
 
 
 @pytest.mark.parametrize(
@@ -54,4 +54,4 @@ def test_it_agrees_with_the_forward_walk(seed):
     ],
 )
 def test_weekends_first_runs_and_long_pauses(plan, start_ms):
-    assert at_once(interval_start(plan, "s", at(2026, 3, 2), {})) == start_ms
+    assert run_to_end(interval_start(plan, "s", at(2026, 3, 2), {})) == start_ms

@@ -15,7 +15,7 @@ from cluster.policy.timing import TimingError, check
 from cluster.policy.timing.plan_in_english import explain
 from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.parsing.cron import fields
-from quorate.wire.parsing.cron.days import DAY_MAX, _next_other, next_day
+from quorate.wire.parsing.cron.days import DAY_MAX, _next_extended, next_day
 from quorate.wire.parsing.cron.parse import parse
 
 NOW_MS = at("2026-11-21T10:00")
@@ -159,7 +159,7 @@ def test_both_ways_to_step_days_agree() -> None:
         text = f"0 0 {random_crons.field(rng, 1, 28)} * {random_crons.field(rng, 0, 6)}"
         days = parse(text, "").days
         from_day = rng.randrange(0, 30_000)
-        assert next_day(days, from_day) == _next_other(days, from_day), text
+        assert next_day(days, from_day) == _next_extended(days, from_day), text
 
 
 def test_no_day_comes_behind_the_last_year() -> None:

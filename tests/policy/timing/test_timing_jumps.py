@@ -116,7 +116,7 @@ def test_jumps_find_what_steps_find(timezone: str, fields: dict[str, Any]) -> No
                 break
             jumped.append(after_ms := found.nominal_ms)
         assert jumped == stepped
-        walked = walk_in_steps(plan, "s", at(start), calendars, jumps=True)
+        walked = walk_in_steps(plan, "s", at(start), calendars, skip_omitted=True)
         runs = (what.nominal_ms for what in walked if isinstance(what, Occurrence))
         assert list(islice(runs, len(stepped))) == stepped
 
@@ -127,7 +127,7 @@ def test_that_nothing_is_left_for_decades_is_seen_in_few_steps() -> None:
     found, steps = run(search(plan, "s", at("2026-05-04"), {}))
     assert found is None
     assert steps < 1_000
-    assert len([*walk_in_steps(plan, "s", at("2026-05-04"), {}, jumps=True)]) < 1_000
+    assert len([*walk_in_steps(plan, "s", at("2026-05-04"), {}, skip_omitted=True)]) < 1_000
 
 
 def test_the_last_run_before_a_long_blackout_is_launched_at_once() -> None:

@@ -42,7 +42,7 @@ async def looked(job: Attempts, times: int = 3) -> None:
         consider(*args)
 
     waits.consider = count  # type: ignore[method-assign]
-    waits._plan()
+    waits._schedule_idle_check()
     await until(lambda: seen >= times)
 
 

@@ -15,7 +15,7 @@ import pytest
 from quorate import Client
 from quorate.cli import main
 from quorate.contrib.importers.cli import import_runner, read_sources
-from quorate.contrib.importers.cli.import_runner import Refusal, Row, _checked
+from quorate.contrib.importers.cli.import_runner import Refusal, Row, _validate_row
 from quorate.contrib.importers.import_plan import Planned
 from quorate.contrib.importers.reimport_matching import Step
 from quorate.testing import local_node
@@ -304,7 +304,7 @@ def test_what_ran_once_stays_as_it_is() -> None:
     for status, word in (("ended", "keep"), ("pending", None)):
         before = ScheduleView(schedule_id="once", status=status)
         step = Step(does="change", id="once", planned=entry, body=entry.body, before=before)
-        row = _checked(Row("file", entry, step), Refusal("every time in it has passed"))
+        row = _validate_row(Row("file", entry, step), Refusal("every time in it has passed"))
         assert (row.step and row.step.does) == word
 
 

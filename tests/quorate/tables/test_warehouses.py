@@ -84,7 +84,7 @@ def test_a_load_that_takes_over_waits_for_the_batch_that_is_written(
         writes = writing.Target(older, '"orders"', "", ())
         writes.take_over("shop", ["id"])
         older.begin()
-        writes._hold(writing.Progress('[["int", "7"]]'))
+        writes._check_holder(writing.Progress('[["int", "7"]]'))
         with pytest.raises(duckdb.TransactionException):
             writing.Target(newer, '"orders"', "", ()).take_over("shop", ["id"])
         older.commit()

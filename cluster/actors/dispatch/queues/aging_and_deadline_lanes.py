@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from sortedcontainers import SortedList
 
 from cluster.actors.dispatch.queues.lanes import Lane
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, queued
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, to_queue_entry
 from cluster.machine.tables import Job, JobEntry
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.key_blocked_jobs import KeyBlockedJobs
 
-DATED_FIRST_MS = 1 << 50  # Subtracted from deadlines, so that they sort before all due times.
+DEADLINE_OFFSET_MS = 1 << 50  # Subtracted from deadlines, so that they sort before all due times.
 
 
 class Order(NamedTuple):
@@ -101,21 +101,21 @@ class DeadlineQueue:
 class RankedLane(Lane):
     """A `Lane` whose sort keys reflect aging and deadlines."""
 
-    __slots__ = ("_best", "_held", "order")
+    __slots__ = ("_blocked_jobs", "_head_level", "order")
 
-    def __init__(self, queue: str, name: str, order: Order, held: KeyBlockedJobs) -> None:
+    def __init__(self, queue: str, name: str, order: Order, blocked_jobs: KeyBlockedJobs) -> None:
         super().__init__(queue, name)
         self.order = order
-        self._held = held
-        self._best: deque[QueueEntry] = deque()  # The level of the job that `head` found.
+        self._blocked_jobs = blocked_jobs
+        self._head_level: deque[QueueEntry] = deque()  # The level of the job that `head` found.
 
     def level(self, priority: float) -> deque[QueueEntry]:
-        for known, entries in self.levels:
-            if known == priority and not isinstance(entries, DeadlineQueue):
+        for level_priority, entries in self.levels:
+            if level_priority == priority and not isinstance(entries, DeadlineQueue):
                 return entries
         return self._new_level(priority, deque())
 
-    def enter(self, job: QueueEntry) -> bool:
+    def add_resuming(self, job: QueueEntry) -> bool:
         return False  # Resuming functions follow the same order as other jobs.
 
     def _new_level(self, priority: float, entries: deque[QueueEntry]) -> deque[QueueEntry]:
@@ -123,20 +123,20 @@ class RankedLane(Lane):
         self.levels.sort(key=itemgetter(0))
         return entries
 
-    def _place_of(self, priority: float, entry: QueueEntry) -> deque[QueueEntry]:
+    def _level_for(self, priority: float, entry: QueueEntry) -> deque[QueueEntry]:
         if not self.order.by_deadline or not deadline_ms(entry):
             return self.level(priority)
-        for known, entries in self.levels:
-            if known == priority and isinstance(entries, DeadlineQueue):
+        for level_priority, entries in self.levels:
+            if level_priority == priority and isinstance(entries, DeadlineQueue):
                 return entries
         return self._new_level(priority, cast("deque[QueueEntry]", DeadlineQueue()))
 
     def add(self, entry: JobEntry | QueueEntry) -> None:
-        some = queued(entry)
-        if self.news is not None and not self._jobs:
+        queue_entry = to_queue_entry(entry)
+        if self.news is not None and not self._job_count:
             self.news.append(self)
-        self._place_of(some.spec_row.spec.priority, some).append(some)
-        self._jobs += some.live
+        self._level_for(queue_entry.spec_row.spec.priority, queue_entry).append(queue_entry)
+        self._job_count += queue_entry.live
 
     def add_all(self, priority: float, entries: Sequence[JobEntry | QueueEntry]) -> None:
         for entry in entries:
@@ -155,8 +155,8 @@ class RankedLane(Lane):
         in_order = []
         for job in jobs:
             if self.order.by_deadline and deadline_ms(job):
-                self._place_of(priority, job).append(job)
-                self._jobs += 1
+                self._level_for(priority, job).append(job)
+                self._job_count += 1
             else:
                 in_order.append(job)
         super().put_back(priority, in_order)
@@ -166,10 +166,10 @@ class RankedLane(Lane):
     def _rank(self, priority: float, entry: QueueEntry, job_id: int) -> HeadKey:
         due_ms = entry.run_at_ms
         if self.order.aging_ms:
-            waited_ms = max(self._held.now_ms - due_ms, 0)
+            waited_ms = max(self._blocked_jobs.now_ms - due_ms, 0)
             priority = max(priority - waited_ms // self.order.aging_ms, min(priority, 1))
-        if self.order.by_deadline and (dated_ms := deadline_ms(entry)):
-            due_ms = dated_ms - DATED_FIRST_MS
+        if self.order.by_deadline and (job_deadline_ms := deadline_ms(entry)):
+            due_ms = job_deadline_ms - DEADLINE_OFFSET_MS
         return priority, due_ms, job_id
 
     def _ranks(self) -> list[tuple[HeadKey, deque[QueueEntry]]]:
@@ -190,7 +190,7 @@ class RankedLane(Lane):
         best = min(self._ranks(), key=itemgetter(0), default=None)
         if best is None:
             return None
-        self._best = best[1]
+        self._head_level = best[1]
         return best[0]
 
     def take(self, priority: float, bound: HeadKey | None, count: int) -> Sequence[Job]:
@@ -199,23 +199,25 @@ class RankedLane(Lane):
             ranks = sorted(self._ranks(), key=itemgetter(0))
             if not ranks or ranks[0][0][0] != priority:
                 break
-            (head, entries), rivals = ranks[0], [rank for rank, _ in ranks[1:2]]
+            (head, entries), next_ranks = ranks[0], [rank for rank, _ in ranks[1:2]]
             if bound is not None:
                 if head > bound:
                     break
-                rivals.append(bound)
+                next_ranks.append(bound)
             entry = entries[0]
             if entry.live == 1:
                 self._drop_first(entries)
                 taken += entry.take(1, head[2] + 1)
                 continue
             # The jobs of an entry differ in rank only by id.
-            below = min([rank[2] for rank in rivals if rank[:2] == head[:2]], default=entry.end)
+            end_id = min(
+                [rank[2] for rank in next_ranks if rank[:2] == head[:2]], default=entry.end
+            )
             if isinstance(entries, DeadlineQueue):
-                below = min(below, entries.end_of_first())
-            run = entry.take(count - len(taken), max(below, head[2] + 1))
+                end_id = min(end_id, entries.end_of_first())
+            run = entry.take(count - len(taken), max(end_id, head[2] + 1))
             taken += run
-            self._jobs -= len(run)
+            self._job_count -= len(run)
             if not entry.head():
                 self._drop_first(entries)
         return taken
@@ -230,24 +232,26 @@ class RankedLane(Lane):
         return (head[2],)  # The next job may be in another level.
 
     def first_level(self, priority: float) -> deque[QueueEntry]:
-        return self._best
+        return self._head_level
 
     def position_of(self, priority: float, entries: deque[QueueEntry], job: Job) -> int:
         """Return how many entries of a priority level come before this job."""
-        own = self._rank(job.spec_row.spec.priority, job, job.id)
+        job_rank = self._rank(job.spec_row.spec.priority, job, job.id)
         if isinstance(entries, DeadlineQueue):
-            return entries.bisect(own, partial(self._rank, priority))
-        return bisect_left(entries, own, key=lambda entry: self._rank(priority, entry, entry.id))
+            return entries.bisect(job_rank, partial(self._rank, priority))
+        return bisect_left(
+            entries, job_rank, key=lambda entry: self._rank(priority, entry, entry.id)
+        )
 
 
-def reordered(lane: Lane, order: Order, held: KeyBlockedJobs) -> Lane:
+def reordered(lane: Lane, order: Order, blocked_jobs: KeyBlockedJobs) -> Lane:
     """Return a new lane with the same jobs in the given order."""
-    new = new_lane(lane.queue, lane.name, order, held)
+    new = new_lane(lane.queue, lane.name, order, blocked_jobs)
     for _, entries in lane.levels:
         for entry in entries:
             new.add(entry)
     return new
 
 
-def new_lane(queue: str, name: str, order: Order, held: KeyBlockedJobs) -> Lane:
-    return RankedLane(queue, name, order, held) if order != Order() else Lane(queue, name)
+def new_lane(queue: str, name: str, order: Order, blocked_jobs: KeyBlockedJobs) -> Lane:
+    return RankedLane(queue, name, order, blocked_jobs) if order != Order() else Lane(queue, name)

@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 Group = tuple[str, str]  # tenant, and queue if queues have weights
 
 
-def correct(shares: Iterable[Shares], finished: Iterable[Finished]) -> None:
+def correct_charges(shares: Iterable[Shares], finished: Iterable[Finished]) -> None:
     """Correct the fair-share accounts for finished jobs: replace the estimated run times that were
     charged at their start with the actual ones.
     """
-    charged = [each for each in shares if each.awaits_ends]
-    for ran_ms, some in groupby(finished, key=_ran_ms) if charged else ():
-        job_ids = [each.job.id for each in some]
+    charged = [each for each in shares if each.has_open_charges]
+    for ran_ms, same_duration in groupby(finished, key=_ran_ms) if charged else ():
+        job_ids = [each.job.id for each in same_duration]
         for each in charged:
             each.ended(job_ids, ran_ms)
 
@@ -56,82 +56,91 @@ class FairShare:
         """Yield the fair-share accounts of tenants and of queues."""
         yield from (self._tenants, self._queues)
 
-    def take(self, served: LaneHeaps, count: int, held_from: int) -> Sequence[Job]:
+    def take(self, lane_heaps: LaneHeaps, count: int, held_from: int) -> Sequence[Job]:
         """Remove up to `count` jobs like `LaneHeaps.take`, and charge their tenants and queues."""
         headroom, taken = self._headroom, list[Sequence[Job]]()
-        first = self._first_jobs(served, held_from)
-        while first.tenants and count > 0:
-            _, (priority, _, _, group), tenant = first.tenants[0]
-            place = served.first(group)
-            if place is None:
-                self._advance(first, tenant, None)
+        heaps = self._build_heaps(lane_heaps, held_from)
+        while heaps.tenants and count > 0:
+            _, (priority, _, _, group), tenant = heaps.tenants[0]
+            lane_entry = lane_heaps.first(group)
+            if lane_entry is None:
+                self._advance(heaps, tenant, None)
                 continue
-            queue, wanted = place[2].queue, count
+            queue, wanted = lane_entry[2].queue, count
             tenant_weight, weight = headroom.tenant_weight(tenant), headroom.queue_weight(queue)
-            if (other := _second(first.tenants)) is not None:
-                wanted = min(wanted, self._tenants.until(tenant, other[0], tenant_weight))
-            if (next_queue := _second(first.queues[tenant])) is not None and next_queue[
+            if (next_tenant := _second(heaps.tenants)) is not None:
+                wanted = min(
+                    wanted, self._tenants.burst_size(tenant, next_tenant[0], tenant_weight)
+                )
+            if (next_queue := _second(heaps.queues[tenant])) is not None and next_queue[
                 0
             ] == priority:
-                wanted = min(wanted, self._queues.until(queue, next_queue[1], weight))
-            if some := served.take_first(group, wanted):
-                ids = ids_of(some)
+                wanted = min(wanted, self._queues.burst_size(queue, next_queue[1], weight))
+            if jobs := lane_heaps.take_first(group, wanted):
+                ids = ids_of(jobs)
                 self._tenants.charge(tenant, ids, tenant_weight)
                 self._queues.charge(queue, ids, weight)
-                taken.append(some)
-                count -= len(some)
-            self._advance(first, tenant, self._of_group(served, group, held_from))
+                taken.append(jobs)
+                count -= len(jobs)
+            self._advance(heaps, tenant, self._group_entry(lane_heaps, group, held_from))
         return joined(*taken)
 
-    def _first_jobs(self, served: LaneHeaps, held_from: int) -> _First:
-        first = _First({}, [])
-        for group in served.groups():
+    def _build_heaps(self, lane_heaps: LaneHeaps, held_from: int) -> _TurnHeaps:
+        heaps = _TurnHeaps({}, [])
+        for group in lane_heaps.groups():
             tenant, queue = group
-            if served.first(group) is not None:
+            if lane_heaps.first(group) is not None:
                 self._tenants.join(tenant)
                 if queue:
                     self._queues.join(queue)
-                if (entry := self._of_group(served, group, held_from)) is not None:
-                    first.queues.setdefault(tenant, []).append(entry)
-        for tenant, queues in first.queues.items():
+                if (entry := self._group_entry(lane_heaps, group, held_from)) is not None:
+                    heaps.queues.setdefault(tenant, []).append(entry)
+        for tenant, queues in heaps.queues.items():
             heapify(queues)
-            first.tenants.append((self._tenants.turn(tenant), queues[0], tenant))
-        heapify(first.tenants)
-        return first
+            heaps.tenants.append((self._tenants.virtual_time(tenant), queues[0], tenant))
+        heapify(heaps.tenants)
+        return heaps
 
-    def _of_group(self, served: LaneHeaps, group: Group, held_from: int) -> OfQueue | None:
+    def _group_entry(
+        self, lane_heaps: LaneHeaps, group: Group, held_from: int
+    ) -> GroupEntry | None:
         """Return the group's heap entry, or None if none of its jobs can start now."""
-        place = served.first(group)
-        if place is None or place[0][0] >= held_from:
+        lane_entry = lane_heaps.first(group)
+        if lane_entry is None or lane_entry[0][0] >= held_from:
             return None
-        return place[0][0], self._queues.turn(group[1]) if group[1] else 0, place[0], group
+        return (
+            lane_entry[0][0],
+            self._queues.virtual_time(group[1]) if group[1] else 0,
+            lane_entry[0],
+            group,
+        )
 
-    def _advance(self, first: _First, tenant: str, entry: OfQueue | None) -> None:
+    def _advance(self, heaps: _TurnHeaps, tenant: str, entry: GroupEntry | None) -> None:
         """Reorder the heaps of queues and tenants after jobs were taken from the first fair-share
         group. `entry` is that group's new heap entry, or None if it has no job that can start.
         """
-        queues = first.queues[tenant]
-        _put_first(queues, entry)
-        turn = self._tenants.turn(tenant)
-        _put_first(first.tenants, (turn, queues[0], tenant) if queues else None)
+        queues = heaps.queues[tenant]
+        _replace_top(queues, entry)
+        turn = self._tenants.virtual_time(tenant)
+        _replace_top(heaps.tenants, (turn, queues[0], tenant) if queues else None)
 
 
-OfQueue = tuple[float, int, HeadKey, Group]  # Sorts by priority, then by fair-share turn.
+GroupEntry = tuple[float, int, HeadKey, Group]  # Sorts by priority, then by fair-share turn.
 T = TypeVar("T", bound=tuple[Any, ...])
 
 
-class _First(NamedTuple):
+class _TurnHeaps(NamedTuple):
     """The heaps that decide who is served next: one of tenants, and one of queues per tenant."""
 
-    queues: dict[str, list[OfQueue]]
-    tenants: list[tuple[int, OfQueue, str]]
+    queues: dict[str, list[GroupEntry]]
+    tenants: list[tuple[int, GroupEntry, str]]
 
 
 def _second(heap: list[T]) -> T | None:
     return min(heap[1:3], default=None)
 
 
-def _put_first(heap: list[T], entry: T | None) -> None:
+def _replace_top(heap: list[T], entry: T | None) -> None:
     """Replace the top of the heap with `entry`, or just remove it if `entry` is None."""
     if entry is None:
         heappop(heap)

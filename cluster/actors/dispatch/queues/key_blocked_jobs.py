@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
-from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, KeyUsage
+from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
 from cluster.machine.limits.table import Subject
 from cluster.policy.dispatch.fair_sharing import Shares
@@ -24,26 +24,26 @@ if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 
 SCANNED_AT_ONCE = 10_000  # The most jobs that one round sorts into lines.
-turn_numbers = count(1)
+heap_entry_ids = count(1)
 
 
 class KeyQueue(Lane):
     """A FIFO (line) of ready jobs that have the same keys, and so wait for the same limits.
 
-    Only the heap entry with the line's current `turn` is valid, and 0 means that there is none.
-    `counted` estimates how many of its jobs can start.
+    Only the heap entry with the line's current `entry_id` is valid, and 0 means that there is none.
+    `startable` estimates how many of its jobs can start.
     """
 
-    __slots__ = ("asks", "counted", "home", "row", "turn", "urgency")
+    __slots__ = ("asks", "entry_id", "head_priority", "lane", "row", "startable")
 
     def __init__(self, home: KeyedLane, row: KeyRow | None) -> None:
         super().__init__(home.queue, home.name)
-        self.home = home
+        self.lane = home
         self.row = row
-        self.asks: Asks = row.asks if row is not None else ()
-        self.turn = 0
-        self.counted = 0
-        self.urgency = 0.0  # The priority of the first job when the line was last queued.
+        self.asks: SubjectCosts = row.asks if row is not None else ()
+        self.entry_id = 0
+        self.startable = 0
+        self.head_priority = 0.0  # The priority of the first job when the line was last queued.
 
 
 HeapEntry = tuple[HeadKey, int, KeyQueue]
@@ -59,61 +59,61 @@ class KeyBlockedJobs:
         self.limits: Headroom | None = (
             None  # Equal to `headroom` while any limit exists, otherwise None.
         )
-        self._waiting: dict[Subject, list[HeapEntry]] = {}
+        self._parked: dict[Subject, list[HeapEntry]] = {}
         # A heap of times at which rate limits reopen.
-        self._opening: list[tuple[int, Subject]] = []
+        self._reopen_heap: list[tuple[int, Subject]] = []
         self.shares: dict[str, Shares] = {}  # By queue, the fair-share accounts of its keys.
-        self.keyed: Mapping[int, KeyRow] = {}  # The state's keys by job id.
+        self.keys_by_job: Mapping[int, KeyRow] = {}  # The state's keys by job id.
         self.now_ms = 0  # when this round began
         self.scan_budget = SCANNED_AT_ONCE  # This round's remaining budget for sorting.
         self.unsorted: dict[KeyedLane, None] = {}  # Lanes whose jobs must all be sorted into lines.
         # Lanes with requirements that have received a job. None disables tracking.
-        self.placed_news: dict[KeyedLane, None] | None = None
+        self.changed_placed_lanes: dict[KeyedLane, None] | None = None
 
     def park(self, subject: Subject, opens_ms: int, head: HeadKey, line: KeyQueue) -> None:
-        line.turn = next(turn_numbers)
-        heappush(self._waiting.setdefault(subject, []), (head, line.turn, line))
-        for place in line.row.places if line.row is not None else ():
-            place.is_awaited = True
+        line.entry_id = next(heap_entry_ids)
+        heappush(self._parked.setdefault(subject, []), (head, line.entry_id, line))
+        for usage in line.row.places if line.row is not None else ():
+            usage.is_awaited = True
         if opens_ms:
-            heappush(self._opening, (opens_ms, subject))
+            heappush(self._reopen_heap, (opens_ms, subject))
 
     def clear_in_flight(self, job_ids: Sequence[int]) -> None:
         """Release the capacity reserved for these jobs, whose outcome the state now shows."""
         settled = self.headroom.clear_in_flight(job_ids) if self.headroom is not None else ()
-        self.free(settled)
+        self.unpark_freed(settled)
 
-    def free(self, places: Iterable[KeyUsage | Subject]) -> None:
+    def unpark_freed(self, usages: Iterable[KeyUsage | Subject]) -> None:
         """Unpark lines that wait for these keys, which have capacity again."""
-        if not self._waiting:
+        if not self._parked:
             return
-        for place in [each for each in places if each.is_awaited]:
-            subject = place if isinstance(place, Subject) else place.subject
-            if subject in self._waiting:
-                self.pull(subject)
-            elif isinstance(place, KeyUsage) and place.kind == "key":
-                place.is_awaited = False
+        for usage in [each for each in usages if each.is_awaited]:
+            subject = usage if isinstance(usage, Subject) else usage.subject
+            if subject in self._parked:
+                self.unpark_next(subject)
+            elif isinstance(usage, KeyUsage) and usage.kind == "key":
+                usage.is_awaited = False
 
-    def pull(self, subject: Subject) -> None:
+    def unpark_next(self, subject: Subject) -> None:
         """Return the first FIFO of jobs that the limit `subject` blocks to its lane, if the limit
         has capacity again.
         """
-        waiting, headroom = self._waiting.get(subject), self.headroom
+        waiting, headroom = self._parked.get(subject), self.headroom
         if waiting is None:
             return
         if subject.kind == "breaker":  # Unpark all. Each line checks the circuit breaker itself.
-            self._open(subject)
+            self._unpark_subject(subject)
             return
         while waiting:
-            if headroom is not None and (opens_ms := headroom.closed(subject)) is not None:
+            if headroom is not None and (opens_ms := headroom.reopens_ms(subject)) is not None:
                 if opens_ms:
-                    heappush(self._opening, (opens_ms, subject))
+                    heappush(self._reopen_heap, (opens_ms, subject))
                 return
-            _, turn, line = heappop(waiting)
-            if turn == line.turn and line.home.queue_up(line):
+            _, entry_id, line = heappop(waiting)
+            if entry_id == line.entry_id and line.lane.activate_line(line):
                 break
         if not waiting:
-            del self._waiting[subject]
+            del self._parked[subject]
 
     def begin_round(self, now_ms: int) -> None:
         """Start a dispatch round: reset the work budget, continue grouping new jobs by their keys,
@@ -125,28 +125,28 @@ class KeyBlockedJobs:
             lane = next(iter(self.unsorted))
             if lane.sort():
                 del self.unsorted[lane]
-        if not self._opening:
+        if not self._reopen_heap:
             return
         due: set[Subject] = set()
-        while self._opening and self._opening[0][0] <= now_ms:
-            due.add(heappop(self._opening)[1])
+        while self._reopen_heap and self._reopen_heap[0][0] <= now_ms:
+            due.add(heappop(self._reopen_heap)[1])
         for subject in sorted(due):
-            self.pull(subject)
+            self.unpark_next(subject)
 
     @property
     def opens_ms(self) -> int:
         """When the next rate limit reopens: 0 for never, or 1 if there is more work right now."""
         if self.unsorted or self.scan_budget <= 0:
             return 1
-        while self._opening and self._opening[0][1] not in self._waiting:
-            heappop(self._opening)
-        return self._opening[0][0] if self._opening else 0
+        while self._reopen_heap and self._reopen_heap[0][1] not in self._parked:
+            heappop(self._reopen_heap)
+        return self._reopen_heap[0][0] if self._reopen_heap else 0
 
     def order(self, queue: str) -> Order:
         """Return the order in which the queue's jobs start."""
         return self.headroom.order(queue) if self.headroom is not None else Order()
 
-    def sharing(self, queue: str) -> tuple[str, Shares] | None:
+    def fair_share_of(self, queue: str) -> tuple[str, Shares] | None:
         """Return the queue's fair-share key and its accounts, or None if it has no such key."""
         fair_by = self.headroom.fair_by(queue) if self.headroom is not None else ""
         if not fair_by:
@@ -157,13 +157,13 @@ class KeyBlockedJobs:
             shares = self.shares[queue] = Shares()
         return fair_by, shares
 
-    def open_all(self, name: str = "") -> None:
+    def unpark_all(self, name: str = "") -> None:
         """Unpark all lines that wait for the key `name`, or for any key, because limits have
         changed."""
-        for subject in [each for each in self._waiting if name in ("", each.name)]:
-            self._open(subject)
+        for subject in [each for each in self._parked if name in ("", each.name)]:
+            self._unpark_subject(subject)
 
-    def _open(self, subject: Subject) -> None:
-        for _, turn, line in self._waiting.pop(subject):
-            if turn == line.turn:
-                line.home.queue_up(line)
+    def _unpark_subject(self, subject: Subject) -> None:
+        for _, entry_id, line in self._parked.pop(subject):
+            if entry_id == line.entry_id:
+                line.lane.activate_line(line)

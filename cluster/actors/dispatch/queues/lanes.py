@@ -17,10 +17,10 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     QueueEntry,
     joined,
     part_of,
-    queued,
     split_off,
     take_front,
     to_queue_entries,
+    to_queue_entry,
     without_stale,
 )
 from cluster.machine.tables import Job, JobEntry
@@ -28,7 +28,9 @@ from cluster.machine.tables import Job, JobEntry
 READY = lifecycle.READY
 STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
 
-AHEAD = 0.5  # Subtracted from the priority of a resuming function, so that it goes before new jobs.
+RESUME_PRIORITY_BOOST = (
+    0.5  # Subtracted from the priority of a resuming function, so that it goes before new jobs.
+)
 
 
 def due_key_of(entry: QueueEntry) -> tuple[int, int]:
@@ -39,7 +41,7 @@ def due_key_of(entry: QueueEntry) -> tuple[int, int]:
 class Lane:
     """Ready jobs of one (queue, task name), a FIFO per priority; 1 is the most urgent."""
 
-    __slots__ = ("_back", "_jobs", "key", "levels", "name", "news", "queue", "stale")
+    __slots__ = ("_job_count", "_requeued", "key", "levels", "name", "news", "queue", "stale")
 
     def __init__(self, queue: str, name: str) -> None:
         self.key = queue, name
@@ -47,13 +49,13 @@ class Lane:
         self.name = name
         self.levels: list[tuple[float, deque[QueueEntry]]] = []
         self.stale = 0  # An upper bound of the stale entries.
-        self._back: set[int] = set()  # The `id()` of each entry that was put back at the front.
-        self._jobs = 0
+        self._requeued: set[int] = set()  # The `id()` of each entry that was put back at the front.
+        self._job_count = 0
         self.news: list[Any] | None = None  # The lane adds itself here when its first job changes.
 
     def level(self, priority: float) -> deque[QueueEntry]:
-        for known, entries in self.levels:
-            if known == priority:
+        for level_priority, entries in self.levels:
+            if level_priority == priority:
                 return entries
         entries = deque[QueueEntry]()
         self.levels.append((priority, entries))
@@ -61,35 +63,35 @@ class Lane:
         return entries
 
     def add(self, entry: JobEntry | QueueEntry) -> None:
-        some = queued(entry)
-        self._ending(some.spec_row.spec.priority).append(some)
-        self._jobs += some.live
+        queue_entry = to_queue_entry(entry)
+        self._level_to_append(queue_entry.spec_row.spec.priority).append(queue_entry)
+        self._job_count += queue_entry.live
 
-    def enter(self, job: QueueEntry) -> bool:
+    def add_resuming(self, job: QueueEntry) -> bool:
         """Add a resuming durable function ahead of new jobs. Return False if the lane cannot do
         that."""
-        self._ending(job.spec_row.spec.priority - AHEAD).append(job)
-        self._jobs += 1
+        self._level_to_append(job.spec_row.spec.priority - RESUME_PRIORITY_BOOST).append(job)
+        self._job_count += 1
         return True
 
     @property
-    def is_entered(self) -> bool:
+    def is_head_resuming(self) -> bool:
         """Whether the first job is a resuming durable function."""
         head = self.head()
         return head is not None and head[0] % 1 > 0
 
-    def _ending(self, priority: float) -> deque[QueueEntry]:
+    def _level_to_append(self, priority: float) -> deque[QueueEntry]:
         """Return a level to append to, and report the lane as changed if the level is empty."""
         entries = self.level(priority)
-        if self.news is not None and not (entries and self._jobs):
+        if self.news is not None and not (entries and self._job_count):
             self.news.append(self)
         return entries
 
     def add_all(self, priority: int, entries: Sequence[JobEntry | QueueEntry]) -> None:
         """Append many entries of one priority."""
         added, jobs = to_queue_entries(entries)
-        self._ending(priority).extend(added)
-        self._jobs += jobs
+        self._level_to_append(priority).extend(added)
+        self._job_count += jobs
 
     def insert(self, priority: int, returning: Sequence[QueueEntry]) -> None:
         """Insert restored jobs of one priority at their old positions. The level is rotated only
@@ -105,14 +107,14 @@ class Lane:
                 rest = part_of(last, job_id, last.end)
                 if rest.live:
                     entries.appendleft(part_of(rest, rest.head(), rest.end))
-                self._jobs += entries[-1].live + rest.live - last.live
+                self._job_count += entries[-1].live + rest.live - last.live
             passed += before
             end = due_ms, entry.end
             while passed < len(entries) and due_key_of(entries[0]) < end and not entries[0].head():
                 self._drop_first(entries)  # Stale entries for the same jobs would be out of order.
             entries.append(entry)
             passed += 1
-            self._jobs += entry.live
+            self._job_count += entry.live
         entries.rotate(passed)
         if self.news is not None:
             self.news.append(self)
@@ -127,22 +129,22 @@ class Lane:
     def put_back(self, priority: float, jobs: Sequence[Job]) -> None:
         """Put taken jobs of one priority, given in order, back at the front. They go behind earlier
         jobs that were already put back."""
-        entries, back = self.level(priority), self._back
+        entries, requeued = self.level(priority), self._requeued
         ahead: list[QueueEntry] = []
         for job in jobs:
-            while entries and back and self._is_back_before(entries[0], job):
+            while entries and requeued and self._is_requeued_before(entries[0], job):
                 ahead.append(entries.popleft())
             ahead.append(job)
         entries.extendleft(reversed(ahead))
         if self.news is not None:
             self.news.append(self)
-        back.update(map(id, jobs))
-        self._jobs += len(jobs)
+        requeued.update(map(id, jobs))
+        self._job_count += len(jobs)
 
-    def _is_back_before(self, entry: QueueEntry, job: Job) -> bool:
+    def _is_requeued_before(self, entry: QueueEntry, job: Job) -> bool:
         """Return whether the entry was put back earlier and starts before this job. Entries that
         were never taken are not passed, as there may be a million."""
-        return id(entry) in self._back and (entry.run_at_ms, entry.id) < (job.run_at_ms, job.id)
+        return id(entry) in self._requeued and (entry.run_at_ms, entry.id) < (job.run_at_ms, job.id)
 
     def head(self) -> HeadKey | None:
         """Return the sort key of the next job. Drops stale entries before it."""
@@ -156,16 +158,16 @@ class Lane:
 
     def _drop_first(self, entries: deque[QueueEntry]) -> None:
         entry = entries.popleft()
-        self._jobs -= entry.live
-        if self._back:
-            self._back.discard(id(entry))
+        self._job_count -= entry.live
+        if self._requeued:
+            self._requeued.discard(id(entry))
 
     def take(self, priority: float, bound: HeadKey | None, count: int) -> Sequence[Job]:
         """Remove up to `count` jobs of one level, for as long as they come before `bound`."""
         jobs, removed, dropped = take_front(self.level(priority), count, priority, bound)
-        self._jobs -= removed
-        if self._back:
-            self._back.difference_update(map(id, dropped))
+        self._job_count -= removed
+        if self._requeued:
+            self._requeued.difference_update(map(id, dropped))
         return jobs
 
     def first_level(self, priority: float) -> deque[QueueEntry]:
@@ -184,9 +186,9 @@ class Lane:
         if end >= first.end:
             self._drop_first(entries)
             return first
-        self._jobs -= first.live
+        self._job_count -= first.live
         part = split_off(first, end)
-        self._jobs += first.live
+        self._job_count += first.live
         return part
 
     def take_any(self, count: int) -> Sequence[Job]:
@@ -198,32 +200,32 @@ class Lane:
                 count -= len(taken[-1])
         return joined(*taken)
 
-    def trim(self, priority: int, gone: int) -> None:
-        """Record that `gone` jobs of one priority are no longer ready, and drop stale entries at
-        the head. Compact the lane when most of it is stale, so that an unserved lane pins no
-        memory."""
-        for known, entries in self.levels:
-            if known in (priority, priority - AHEAD):
+    def trim(self, priority: int, removed_count: int) -> None:
+        """Record that `removed_count` jobs of one priority are no longer ready, and drop stale
+        entries at the head. Compact the lane when most of it is stale, so that an unserved lane
+        pins no memory."""
+        for level_priority, entries in self.levels:
+            if level_priority in (priority, priority - RESUME_PRIORITY_BOOST):
                 while entries and not entries[0].head():
                     self._drop_first(entries)
-        self.stale += gone
+        self.stale += removed_count
         if self.stale > STALE_ROWS_MIN and self.stale > len(self) // 2:
             self.compact()
 
     def compact(self) -> None:
-        self.stale = self._jobs = 0
-        back, self._back = self._back, set()
+        self.stale = self._job_count = 0
+        requeued, self._requeued = self._requeued, set()
         for _, entries in self.levels:
             ready, jobs = to_queue_entries(without_stale(entries))
-            if back:
-                self._back.update(back.intersection(map(id, ready)))
+            if requeued:
+                self._requeued.update(requeued.intersection(map(id, ready)))
             entries.clear()
             entries.extend(ready)
-            self._jobs += jobs
+            self._job_count += jobs
 
     def __len__(self) -> int:
         """Return how many jobs wait, stale ones included."""
-        return self._jobs
+        return self._job_count
 
 
 def due_ms(lane: Lane) -> int | None:
@@ -237,10 +239,10 @@ def due_ms(lane: Lane) -> int | None:
     return found
 
 
-def _count_before(entries: deque[QueueEntry], most: int, due_key: tuple[int, int]) -> int:
-    """Count those of the first `most` entries that sort before `due_key`. The search starts at the
-    front, where indexing a deque is fast."""
+def _count_before(entries: deque[QueueEntry], entries_max: int, due_key: tuple[int, int]) -> int:
+    """Count those of the first `entries_max` entries that sort before `due_key`. The search starts
+    at the front, where indexing a deque is fast."""
     end = 1
-    while end < most and due_key_of(entries[end - 1]) < due_key:
+    while end < entries_max and due_key_of(entries[end - 1]) < due_key:
         end *= 2
-    return bisect_left(entries, due_key, end // 2, min(end, most), key=due_key_of)
+    return bisect_left(entries, due_key, end // 2, min(end, entries_max), key=due_key_of)

@@ -13,12 +13,17 @@ from operator import attrgetter, is_not
 
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKeys
-from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, none_in, part_of, queued
+from cluster.machine.jobs.storage.waiting_job_ranges import (
+    QueueEntry,
+    none_in,
+    part_of,
+    to_queue_entry,
+)
 from cluster.machine.tables import JobEntry
 
-KINDS_AT_ONCE = 1_000  # The batch size for jobs with keys or with many different specs.
+MIXED_AT_ONCE = 1_000  # The batch size for jobs with keys or with many different specs.
 PLAIN_AT_ONCE = 10_000  # The batch size for all other jobs.
-CHECKS = 10  # Without requirements, this many jobs of one entry cost as much as one row.
+JOBS_PER_ROW_COST = 10  # Without requirements, this many jobs of one entry cost as much as one row.
 
 PLACED_AT_ONCE = 300  # The batch size for jobs with requirements, which may each need a lane.
 
@@ -41,48 +46,50 @@ class Arrivals:
     def pass_on(self, entries: Sequence[JobEntry], keys: JobKeys) -> Sequence[Arrival]:
         """Return the entries to add to lanes now, and buffer the rest. Arrival order is
         preserved."""
-        is_short = not self._waiting and len(entries) <= PLAIN_AT_ONCE
-        if keys.placed and any(_is_long(entry, keys) for entry in entries):
-            is_short = False
-        if is_short and len(entries) <= _at_once(entries, keys):
+        is_small_batch = not self._waiting and len(entries) <= PLAIN_AT_ONCE
+        if keys.sets_with_requirements and any(_needs_split(entry, keys) for entry in entries):
+            is_small_batch = False
+        if is_small_batch and len(entries) <= _batch_size(entries, keys):
             return entries
         self._waiting += entries
-        return self.next(keys)
+        return self.next_batch(keys)
 
-    def next(self, keys: JobKeys) -> list[Arrival]:
+    def next_batch(self, keys: JobKeys) -> list[Arrival]:
         """Return the next batch, without jobs that are no longer ready."""
         waiting = self._waiting
-        if waiting and _is_long(waiting[0], keys):
-            first, *rest = _cut(waiting.popleft())
+        if waiting and _needs_split(waiting[0], keys):
+            first, *rest = _split(waiting.popleft())
             waiting.extendleft(rest)
             return [first]
-        some = [*takewhile(lambda entry: not _is_long(entry, keys), islice(waiting, PLAIN_AT_ONCE))]
-        count = min(_at_once(some, keys), len(some))
-        some = [waiting.popleft() for _ in range(count)]
-        return [entry for entry in some if entry.state == lifecycle.READY]
+        batch = [
+            *takewhile(lambda entry: not _needs_split(entry, keys), islice(waiting, PLAIN_AT_ONCE))
+        ]
+        count = min(_batch_size(batch, keys), len(batch))
+        batch = [waiting.popleft() for _ in range(count)]
+        return [entry for entry in batch if entry.state == lifecycle.READY]
 
 
-def _is_long(entry: Arrival, keys: JobKeys) -> bool:
-    if not keys.placed or entry.live <= PLACED_AT_ONCE:
+def _needs_split(entry: Arrival, keys: JobKeys) -> bool:
+    if not keys.sets_with_requirements or entry.live <= PLACED_AT_ONCE:
         return False
     return not keys.jobs.keys().isdisjoint(entry.ids())
 
 
-def _cut(entry: Arrival) -> list[QueueEntry]:
+def _split(entry: Arrival) -> list[QueueEntry]:
     """Split an entry into the next batch and the remainder."""
-    whole, ids = queued(entry), [*entry.ids()]
+    whole, ids = to_queue_entry(entry), [*entry.ids()]
     parts = [ids[:PLACED_AT_ONCE], ids[PLACED_AT_ONCE:]]
     return [part_of(whole, part[0], part[-1] + 1) for part in parts if part]
 
 
-def _at_once(entries: Sequence[Arrival], keys: JobKeys) -> int:
+def _batch_size(entries: Sequence[Arrival], keys: JobKeys) -> int:
     """Return how many of the entries fit into one batch."""
     if keys.jobs and not none_in(keys.jobs, entries):
-        checks = 1 if keys.placed else CHECKS
+        checks = 1 if keys.sets_with_requirements else JOBS_PER_ROW_COST
         weights = accumulate(1 if e.live == 1 else 1 + e.live // checks for e in entries)
-        return max(sum(1 for _ in takewhile(KINDS_AT_ONCE.__ge__, weights)), 1)
-    if len(entries) <= KINDS_AT_ONCE:
-        return KINDS_AT_ONCE
-    kinds = [*map(spec_row_of, entries)]
-    changes = sum(map(is_not, kinds, islice(kinds, 1, None)))
-    return KINDS_AT_ONCE if changes > KINDS_AT_ONCE else PLAIN_AT_ONCE
+        return max(sum(1 for _ in takewhile(MIXED_AT_ONCE.__ge__, weights)), 1)
+    if len(entries) <= MIXED_AT_ONCE:
+        return MIXED_AT_ONCE
+    spec_rows = [*map(spec_row_of, entries)]
+    changes = sum(map(is_not, spec_rows, islice(spec_rows, 1, None)))
+    return MIXED_AT_ONCE if changes > MIXED_AT_ONCE else PLAIN_AT_ONCE

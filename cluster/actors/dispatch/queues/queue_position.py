@@ -16,23 +16,23 @@ SCANNED_MAX = 2_000  # Entries examined per level. The rest is extrapolated.
 SCANNED_TOTAL_MAX = 6_000  # Entries examined in all levels together.
 HALF_LIFE_MS = 60_000
 TOTAL_WEIGHT_MS = HALF_LIFE_MS / 0.693  # The total weight of all past time under exponential decay.
-PACES_MAX = 10_000  # Bounds the table, because users choose queue and task names.
-WAITS_MS = 100  # A job that starts sooner than this did not have to wait.
-KNOWN_MIN = 3  # The fewest starts that allow an estimate.
-MEDIAN, LATE = 0.0, 1.2816  # The z-scores of the 50th and 90th percentiles.
+START_RATES_MAX = 10_000  # Bounds the table, because users choose queue and task names.
+WAIT_THRESHOLD_MS = 100  # A job that starts sooner than this did not have to wait.
+STARTS_MIN = 3  # The fewest starts that allow an estimate.
+Z_P50, Z_P90 = 0.0, 1.2816  # The z-scores of the 50th and 90th percentiles.
 
 
 def jobs_before(lane: Lane, job: Job) -> int:
     """Count the lane's jobs that start before this one. The count is exact for a short lane."""
     count = 0
-    most = min(SCANNED_MAX, SCANNED_TOTAL_MAX // max(len(lane.levels), 1))
+    scan_max = min(SCANNED_MAX, SCANNED_TOTAL_MAX // max(len(lane.levels), 1))
     for priority, entries in lane.levels:
-        at = _index(lane, priority, entries, job)
+        at = _entries_before(lane, priority, entries, job)
         last = entries[at - 1] if at else None
         if last is not None and _encloses(last, job):
             count += last.count(job.id)
             at -= 1
-        count += _jobs(entries, at, most, job)
+        count += _estimate_jobs(entries, at, scan_max, job)
     return count
 
 
@@ -53,7 +53,7 @@ def is_still_in_lane(lane: Lane, job: Job) -> bool:
     return bool(entries) and due_key_of(entries[0]) <= (job.run_at_ms, job.id)
 
 
-def _index(lane: Lane, priority: float, entries: deque[QueueEntry], job: Job) -> int:
+def _entries_before(lane: Lane, priority: float, entries: deque[QueueEntry], job: Job) -> int:
     """Count the entries of a level that sort before the job."""
     if isinstance(lane, RankedLane):
         return lane.position_of(priority, entries, job)
@@ -62,12 +62,12 @@ def _index(lane: Lane, priority: float, entries: deque[QueueEntry], job: Job) ->
     return bisect_left(entries, (job.run_at_ms, job.id), key=due_key_of)
 
 
-def _jobs(entries: deque[QueueEntry], before: int, most: int, job: Job) -> int:
-    scanned = min(before, most)
-    seen = 0
+def _estimate_jobs(entries: deque[QueueEntry], entries_ahead: int, scan_max: int, job: Job) -> int:
+    scanned = min(entries_ahead, scan_max)
+    job_count = 0
     for entry in islice(entries, scanned):
-        seen += entry.count(job.id if _encloses(entry, job) else 0)
-    return seen * before // scanned if scanned else 0
+        job_count += entry.count(job.id if _encloses(entry, job) else 0)
+    return job_count * entries_ahead // scanned if scanned else 0
 
 
 class StartRate:
@@ -87,15 +87,15 @@ class StartRate:
 
     def add(self, started: int, at_ms: int, due_ms: int) -> None:
         """Record that `started` jobs started at `at_ms`. The first of them was due at `due_ms`."""
-        waits = at_ms - due_ms >= WAITS_MS
+        has_waited = at_ms - due_ms >= WAIT_THRESHOLD_MS
         if at_ms > self._at_ms:
-            if waits or self._waited_ms:
-                self._waited_ms = self._waited(at_ms, due_ms if waits else at_ms)
-            left = self._decay_factor(at_ms)
-            self._started, self._waiting = self._started * left, self._waiting * left
+            if has_waited or self._waited_ms:
+                self._waited_ms = self._waited(at_ms, due_ms if has_waited else at_ms)
+            decay = self._decay_factor(at_ms)
+            self._started, self._waiting = self._started * decay, self._waiting * decay
             self._at_ms = at_ms
         self._started += started
-        self._waiting += started if waits else 0
+        self._waiting += started if has_waited else 0
 
     def _decay_factor(self, at_ms: int) -> float:
         """Return the decay factor from the last update until `at_ms`."""
@@ -108,25 +108,25 @@ class StartRate:
         newest = TOTAL_WEIGHT_MS * (1 - 0.5 ** (newest_ms / HALF_LIFE_MS))
         return float(self._waited_ms * self._decay_factor(now_ms) + newest)
 
-    def turn_ms(
-        self, before: int, now_ms: int, due_ms: int, share: float = 1.0
+    def estimate_wait_ms(
+        self, jobs_ahead: int, now_ms: int, due_ms: int, share: float = 1.0
     ) -> tuple[int, int] | None:
-        """Estimate how long a job waits behind `before` other jobs, as the median and the 90th
+        """Estimate how long a job waits behind `jobs_ahead` other jobs, as the median and the 90th
         percentile. Those jobs get the fraction `share` of the lane's starts. Return None if there
         is too little data.
         """
-        left = self._decay_factor(now_ms)
-        started, time_ms = self._waiting * left, self._waited(now_ms, due_ms)
-        if started < KNOWN_MIN:
-            started, time_ms = self._started * left, TOTAL_WEIGHT_MS
-        if started < KNOWN_MIN or not share:
+        decay = self._decay_factor(now_ms)
+        started, time_ms = self._waiting * decay, self._waited(now_ms, due_ms)
+        if started < STARTS_MIN:
+            started, time_ms = self._started * decay, TOTAL_WEIGHT_MS
+        if started < STARTS_MIN or not share:
             return None
         mean_ms = time_ms / started / share
-        starts_needed = before + 1
+        starts_needed = jobs_ahead + 1
         # Quantiles of a sum of independent exponential intervals (Wilson-Hilferty approximation).
         times = [
             starts_needed * max(1 - 1 / (9 * starts_needed) + z / (3 * sqrt(starts_needed)), 0) ** 3
-            for z in (MEDIAN, LATE)
+            for z in (Z_P50, Z_P90)
         ]
         return round(times[0] * mean_ms), round(times[1] * mean_ms)
 
@@ -135,9 +135,9 @@ class StartRates(dict[tuple[str, str], StartRate]):
     """The start rate of each lane."""
 
     def of(self, lane: tuple[str, str]) -> StartRate:
-        pace = self.get(lane)
-        if pace is None:
-            if len(self) >= PACES_MAX:
+        start_rate = self.get(lane)
+        if start_rate is None:
+            if len(self) >= START_RATES_MAX:
                 self.clear()
-            pace = self[lane] = StartRate()
-        return pace
+            start_rate = self[lane] = StartRate()
+        return start_rate

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 from weakref import ref
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, reordered
-from cluster.actors.dispatch.queues.fair_share import FairShare, correct
+from cluster.actors.dispatch.queues.fair_share import FairShare, correct_charges
 from cluster.actors.dispatch.queues.key_blocked_jobs import KeyBlockedJobs
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, oldest_by_queue
 from cluster.actors.dispatch.queues.lane_heaps import (
@@ -35,14 +35,14 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
     spec_row_of,
 )
 from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
-from cluster.machine.access.tenant_task_names import OF_TENANT
+from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, none_in, queued
+from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, none_in, to_queue_entry
 from cluster.machine.limits.table import Limit
-from cluster.machine.queue_and_task_controls import EVERY, Control, Controls
+from cluster.machine.queue_and_task_controls import ALL_QUEUES, Control, Controls
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 Needs = tuple[bool, Wants | None]  # Whether a job has keys, and its worker requirements.
 Level = tuple[tuple[str, str], Needs, int]  # ((queue, task), the kind of lane, priority)
 
-KEPT_MIN = 100
+PRUNE_THRESHOLD_MIN = 100
 CHECKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
 
 LaneKey = tuple[str, str]
@@ -65,8 +65,8 @@ __all__ = ["Lane", "ReadyQueues"]
 READY = lifecycle.READY
 Names = Sequence[str]
 NO_ORDER = Order()
-MANY = 100  # Larger batches are added by spec instead of one by one.
-NEWS_MAX = 1_000
+BULK_ADD_THRESHOLD = 100  # Larger batches are added by spec instead of one by one.
+CHANGED_LANES_MAX = 1_000
 LANES_KEPT_MIN = 1_000  # Above this many lanes, the empty ones are dropped.
 
 
@@ -83,7 +83,7 @@ def by_level(
     for entry in entries:
         lane, priority = entry.spec_row.lane, entry.spec_row.spec.priority
         if entry.state == READY:
-            for job_needs, part in queued(entry).parts(needs):
+            for job_needs, part in to_queue_entry(entry).parts(needs):
                 found[lane, job_needs, priority].append(part)
     return found
 
@@ -106,33 +106,35 @@ class RequirementLanes(dict[Wants, KeyedLane]):
     def __init__(self) -> None:
         super().__init__()
         self._stale_count, self._stale_max = 0, STALE_ROWS_MIN  # Counts possibly stale jobs.
-        self._left = 0
-        self._prune_threshold = KEPT_MIN  # At this many lanes, the empty ones are dropped.
-        self._unseen: list[KeyedLane] = []
+        self._remaining_jobs = 0
+        self._prune_threshold = (
+            PRUNE_THRESHOLD_MIN  # At this many lanes, the empty ones are dropped.
+        )
+        self._to_compact: list[KeyedLane] = []
 
     def __setitem__(self, wants: Wants, lane: KeyedLane) -> None:
         if len(self) >= self._prune_threshold:
             self.drop_empty()
-            self._prune_threshold = 2 * len(self) + KEPT_MIN
+            self._prune_threshold = 2 * len(self) + PRUNE_THRESHOLD_MIN
         super().__setitem__(wants, lane)
 
     def drop_empty(self) -> None:
         for wants in [wants for wants, lane in self.items() if lane.is_empty]:
             del self[wants]
 
-    def trim(self, gone: int) -> None:
-        """Record that `gone` jobs have left unknown lanes. When half of the jobs may be stale,
-        compact all lanes, a few per call."""
-        self._stale_count += gone
-        if self._stale_count > self._stale_max and not self._unseen:
-            self._stale_count = self._left = 0
-            self._unseen = [*self.values()]
+    def trim(self, removed_count: int) -> None:
+        """Record that `removed_count` jobs have left unknown lanes. When half of the jobs may be
+        stale, compact all lanes, a few per call."""
+        self._stale_count += removed_count
+        if self._stale_count > self._stale_max and not self._to_compact:
+            self._stale_count = self._remaining_jobs = 0
+            self._to_compact = [*self.values()]
         checks = CHECKS_AT_ONCE
-        while self._unseen and checks > 0:
-            lane = self._unseen.pop()
+        while self._to_compact and checks > 0:
+            lane = self._to_compact.pop()
             checks -= 1 + sum(map(len, lane.lines()))
-            self._left += lane.compact()
-            self._stale_max = max(self._left // 2, STALE_ROWS_MIN)
+            self._remaining_jobs += lane.compact()
+            self._stale_max = max(self._remaining_jobs // 2, STALE_ROWS_MIN)
 
 
 class LaneTable(dict[LaneKey, T]):
@@ -161,11 +163,13 @@ class LaneTable(dict[LaneKey, T]):
                 if key[1] in names:
                     yield self[key]
 
-    def of(self, control: Control) -> Iterator[T]:
+    def of_control(self, control: Control) -> Iterator[T]:
         """Yield the values for the queue or task that a control, such as a pause, applies to."""
         if control.kind == "queue":
             return self.of_queue(control.name)
-        return map(self.__getitem__, self._tasks.get(control.name.rpartition(OF_TENANT)[2], ()))
+        return map(
+            self.__getitem__, self._tasks.get(control.name.rpartition(TENANT_SEPARATOR)[2], ())
+        )
 
 
 class Listener(Protocol):
@@ -185,10 +189,10 @@ class LaneListeners:
         others = [other for other in self._listeners if other() not in (None, listener)]
         self._listeners = [*others, ref(listener)]
 
-    def notify(self, news: list[AnyLane]) -> None:
-        for kept in self._listeners:
-            if (listener := kept()) is not None:
-                listener.news.update(dict.fromkeys(news))
+    def notify(self, changed_lanes: list[AnyLane]) -> None:
+        for listener_ref in self._listeners:
+            if (listener := listener_ref()) is not None:
+                listener.news.update(dict.fromkeys(changed_lanes))
 
 
 class ReadyQueues:
@@ -209,35 +213,37 @@ class ReadyQueues:
         self._controls = Controls()
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
-        self._held = KeyBlockedJobs()
-        self._paces = StartRates()
+        self._blocked_jobs = KeyBlockedJobs()
+        self._start_rates = StartRates()
         # The free capacity under limits, or None if none apply.
         self.headroom: Headroom | None = None
-        self._groups: tuple[bool, frozenset[str]] | None = None  # The inputs of `fair_share`.
+        self._fair_share_inputs: tuple[bool, frozenset[str]] | None = (
+            None  # The inputs of `fair_share`.
+        )
         self.fair_share: FairShare | None = None  # Set while there are tenants or queue weights.
         self.sticky: dict[str, str] = {}  # See `Headroom.sticky`.
         # In an overload, jobs with this priority number or a higher one wait.
         self.held_from_priority: int | None = None
         self.version = 0
-        self._news: list[AnyLane] = []  # Lanes whose first job may have changed.
-        self._served = LaneListeners()
+        self._changed_lanes: list[AnyLane] = []  # Lanes whose first job may have changed.
+        self._listeners = LaneListeners()
 
     def watch(self, state: State, headroom: Headroom) -> None:
         """Start enforcing limits. `state` is the state whose effects will be fed in."""
-        self._keys, self._held.headroom = state.tables.job_keys, headroom
+        self._keys, self._blocked_jobs.headroom = state.tables.job_keys, headroom
         self._functions = state.tables.functions
-        self._held.keyed = self._keys.jobs
+        self._blocked_jobs.keys_by_job = self._keys.jobs
         self._refresh_limits()
 
     def _refresh_limits(self) -> None:
-        headroom = self._held.headroom
-        self.headroom = self._held.limits = (
+        headroom = self._blocked_jobs.headroom
+        self.headroom = self._blocked_jobs.limits = (
             headroom if headroom is not None and headroom.is_limited else None
         )
         self.sticky = self.headroom.sticky if self.headroom is not None else {}
         groups = None if headroom is None else (headroom.has_weights, headroom.tenants)
-        if groups != self._groups:
-            self._groups = groups
+        if groups != self._fair_share_inputs:
+            self._fair_share_inputs = groups
             self.version += 1
         if headroom is None or not (headroom.has_weights or headroom.tenants):
             self.fair_share = None
@@ -249,18 +255,21 @@ class ReadyQueues:
         limit has capacity again.
         """
         self._add_arrivals()
-        if self._held.headroom is not None and self._held.headroom.has_new_tenants():
+        if (
+            self._blocked_jobs.headroom is not None
+            and self._blocked_jobs.headroom.refresh_tenants()
+        ):
             self._refresh_limits()
-        self._held.begin_round(now_ms)
+        self._blocked_jobs.begin_round(now_ms)
 
     @property
     def opens_ms(self) -> int:
         """When the next rate limit reopens: 0 for never, or 1 if there is more work right now."""
-        return 1 if self._arrivals else self._held.opens_ms
+        return 1 if self._arrivals else self._blocked_jobs.opens_ms
 
     def clear_in_flight(self, job_ids: Sequence[int]) -> None:
         """Release the capacity reserved for these jobs, whose outcome the state now shows."""
-        self._held.clear_in_flight(job_ids)
+        self._blocked_jobs.clear_in_flight(job_ids)
 
     def prepare(self, state: State) -> Callable[[], None]:
         """Build new queues from a state that is not in use yet, such as a loaded snapshot. This may
@@ -271,9 +280,16 @@ class ReadyQueues:
         def adopt() -> None:
             self._lanes, self._lanes_max = new._lanes, new._lanes_max
             self._controls, self._keys, self._keyed = new._controls, new._keys, new._keyed
-            self._placed, self._news, self._functions = new._placed, new._news, new._functions
+            self._placed, self._changed_lanes, self._functions = (
+                new._placed,
+                new._changed_lanes,
+                new._functions,
+            )
             self._arrivals.clear()
-            new._held.headroom, self._held = self._held.headroom, new._held
+            new._blocked_jobs.headroom, self._blocked_jobs = (
+                self._blocked_jobs.headroom,
+                new._blocked_jobs,
+            )
             self._refresh_limits()
             for lane in self._all_keyed():
                 lane.reorder_shares()
@@ -288,14 +304,14 @@ class ReadyQueues:
     def _fill(self, state: State) -> None:
         self._controls.load(state.tables.controls.rows())
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
-        self._held.keyed = self._keys.jobs
+        self._blocked_jobs.keys_by_job = self._keys.jobs
         for entries in all_by_due_time(state):
             self._add(entries)
 
     def feed(self, effects: Effects) -> None:
         if ready := effects.jobs_ready:
             if effects.jobs_returning:
-                ready = self._return(ready, effects.jobs_returning)
+                ready = self._insert_restored(ready, effects.jobs_returning)
             self._add(self._arrivals.pass_on(ready, self._keys))
         else:
             self._add_arrivals()  # Followers run no rounds, so continue here.
@@ -308,22 +324,26 @@ class ReadyQueues:
             self._controls.load(effects.controls_changed)
             for control in effects.controls_changed:
                 for table in (self._lanes, self._keyed):
-                    self._news += table.values() if control.name == EVERY else table.of(control)
-        self._held.free(effects.places_freed)
+                    self._changed_lanes += (
+                        table.values() if control.name == ALL_QUEUES else table.of_control(control)
+                    )
+        self._blocked_jobs.unpark_freed(effects.places_freed)
         if effects.limits_changed:
             self._refresh_limits()
             self._apply_limits(effects.limits_changed)
         if effects.jobs_finished:
-            between = self.fair_share.shares() if self.fair_share is not None else ()
-            correct((*self._held.shares.values(), *between), effects.jobs_finished)
-        if len(self._news) > NEWS_MAX:
+            fair_accounts = self.fair_share.shares() if self.fair_share is not None else ()
+            correct_charges(
+                (*self._blocked_jobs.shares.values(), *fair_accounts), effects.jobs_finished
+            )
+        if len(self._changed_lanes) > CHANGED_LANES_MAX:
             self.publish_changes()  # On a follower, nothing else would empty this list.
 
     def _apply_limits(self, limits: Iterable[Limit]) -> None:
         """Apply changed limits to the lanes."""
         for limit in limits:
             if limit.kind == "key":
-                self._held.open_all(limit.name)
+                self._blocked_jobs.unpark_all(limit.name)
             if limit.kind == "queue":
                 for lane in self._all_keyed(limit.name):
                     lane.reorder_shares()
@@ -334,27 +354,27 @@ class ReadyQueues:
     def _reorder(self, queue: str = "") -> None:
         """Reorder the lanes of one queue, or of all queues, whose ordering options have changed."""
         for lane in list(self._lanes.of_queue(queue) if queue else self._lanes.values()):
-            order, old = self._held.order(lane.queue), getattr(lane, "order", NO_ORDER)
+            order, old = self._blocked_jobs.order(lane.queue), getattr(lane, "order", NO_ORDER)
             if order != old:
-                new = self._lanes[lane.key] = reordered(lane, order, self._held)
-                new.news = self._news
+                new = self._lanes[lane.key] = reordered(lane, order, self._blocked_jobs)
+                new.news = self._changed_lanes
                 self.version += 1
 
     def _add_arrivals(self) -> None:
         if self._arrivals:
-            self._add(self._arrivals.next(self._keys))
+            self._add(self._arrivals.next_batch(self._keys))
 
     def _add(self, entries: Sequence[Arrival]) -> None:
-        last_kind, lane = None, None
+        last_spec_row, lane = None, None
         keyed = self._keys.jobs
         if self._functions.by_job:
-            entries = [each for each in entries if not self._enter(each)]
-        if len(entries) > MANY and (not keyed or none_in(keyed, entries)):
+            entries = [each for each in entries if not self._add_if_resuming(each)]
+        if len(entries) > BULK_ADD_THRESHOLD and (not keyed or none_in(keyed, entries)):
             levels: dict[tuple[tuple[str, str], int], list[Arrival]] = {}
-            for spec_row, like in groupby(entries, key=spec_row_of):
-                levels.setdefault((spec_row.lane, spec_row.spec.priority), []).extend(like)
-            for (key, priority), some in levels.items():
-                self._lane(key).add_all(priority, some)
+            for spec_row, same_spec in groupby(entries, key=spec_row_of):
+                levels.setdefault((spec_row.lane, spec_row.spec.priority), []).extend(same_spec)
+            for (key, priority), level_entries in levels.items():
+                self._lane(key).add_all(priority, level_entries)
             return
         for entry in entries:
             if entry.state != READY:
@@ -362,15 +382,18 @@ class ReadyQueues:
             spec_row = entry.spec_row
             if keyed and self._add_keyed(entry, keyed):
                 continue
-            if lane is None or spec_row is not last_kind:
-                lane, last_kind = self._lane(spec_row.lane), spec_row
+            if lane is None or spec_row is not last_spec_row:
+                lane, last_spec_row = self._lane(spec_row.lane), spec_row
             lane.add(entry)
 
-    def _enter(self, entry: Arrival) -> bool:
+    def _add_if_resuming(self, entry: Arrival) -> bool:
         """Add a resuming durable function ahead of new jobs, and return whether that was done.
         Functions with keys, or in a queue with its own order, get no such preference."""
-        if self._functions.is_away(entry.id, entry.attempt) and entry.id not in self._keys.jobs:
-            return self._lane(entry.spec_row.lane).enter(queued(entry))
+        if (
+            self._functions.is_suspended(entry.id, entry.attempt)
+            and entry.id not in self._keys.jobs
+        ):
+            return self._lane(entry.spec_row.lane).add_resuming(to_queue_entry(entry))
         return False
 
     def _add_keyed(self, entry: Arrival, keyed: Mapping[int, KeyRow]) -> bool:
@@ -379,10 +402,10 @@ class ReadyQueues:
         lane = entry.spec_row.lane
         if keyed.keys().isdisjoint(entry.ids()):
             return False
-        if not self._keys.placed and all(map(keyed.__contains__, entry.ids())):
-            self._keyed_lane(lane, None).add(queued(entry))
+        if not self._keys.sets_with_requirements and all(map(keyed.__contains__, entry.ids())):
+            self._keyed_lane(lane, None).add(to_queue_entry(entry))
             return True
-        for needs, part in queued(entry).parts(partial(needs_of, keyed)):
+        for needs, part in to_queue_entry(entry).parts(partial(needs_of, keyed)):
             self._lane_for(lane, needs).add(part)
         return True
 
@@ -393,12 +416,12 @@ class ReadyQueues:
         has_keys, wants = needs
         return self._keyed_lane(key, wants) if has_keys else self._lane(key)
 
-    def _return(self, entries: Sequence[JobEntry], ids: frozenset[int]) -> list[JobEntry]:
+    def _insert_restored(self, entries: Sequence[JobEntry], ids: frozenset[int]) -> list[JobEntry]:
         """Insert the jobs that an undo has restored at their old positions. Return the other
         entries."""
-        returning = [each for each in entries if each.id in ids and not self._enter(each)]
-        for (key, needs, priority), some in by_level(returning, self._keys.jobs).items():
-            self._lane_for(key, needs).insert(priority, some)
+        returning = [each for each in entries if each.id in ids and not self._add_if_resuming(each)]
+        for (key, needs, priority), level_entries in by_level(returning, self._keys.jobs).items():
+            self._lane_for(key, needs).insert(priority, level_entries)
         return [each for each in entries if each.id not in ids]
 
     def _all_keyed(self, queue: str = "") -> Iterator[KeyedLane]:
@@ -412,15 +435,15 @@ class ReadyQueues:
         return bool(self._placed)
 
     @property
-    def placed_news(self) -> dict[KeyedLane, None] | None:
+    def changed_placed_lanes(self) -> dict[KeyedLane, None] | None:
         """The lanes of jobs with worker requirements that have received a job since `Placement`
         last reset this to {}. None disables tracking.
         """
-        return self._held.placed_news
+        return self._blocked_jobs.changed_placed_lanes
 
-    @placed_news.setter
-    def placed_news(self, lanes: dict[KeyedLane, None] | None) -> None:
-        self._held.placed_news = lanes
+    @changed_placed_lanes.setter
+    def changed_placed_lanes(self, lanes: dict[KeyedLane, None] | None) -> None:
+        self._blocked_jobs.changed_placed_lanes = lanes
 
     def all_placed(self) -> Iterator[KeyedLane]:
         """Yield all lanes with worker requirements, including empty ones."""
@@ -431,22 +454,22 @@ class ReadyQueues:
         """Whether this dispatch round ran out of its budget for grouping jobs by key, so that the
         next round may find more jobs that can start.
         """
-        return self._held.scan_budget <= 0
+        return self._blocked_jobs.scan_budget <= 0
 
-    def _keyed_lane(self, key: tuple[str, str], wanted: Wants | None) -> KeyedLane:
-        if wanted is not None:
+    def _keyed_lane(self, key: tuple[str, str], wants: Wants | None) -> KeyedLane:
+        if wants is not None:
             lanes = self._placed.setdefault(key, RequirementLanes())
-            placed = lanes.get(wanted)
+            placed = lanes.get(wants)
             if placed is None:
-                placed = lanes[wanted] = KeyedLane(*key, self._held, wanted)
+                placed = lanes[wants] = KeyedLane(*key, self._blocked_jobs, wants)
             return placed
         lane = self._keyed.get(key)
         if lane is None:
             if len(self._keyed) >= self._lanes_max:
                 self._drop_empty_lanes()
-            lane = self._keyed[key] = KeyedLane(*key, self._held)
-        if not self._news or self._news[-1] is not lane:
-            self._news.append(lane)
+            lane = self._keyed[key] = KeyedLane(*key, self._blocked_jobs)
+        if not self._changed_lanes or self._changed_lanes[-1] is not lane:
+            self._changed_lanes.append(lane)
         return lane
 
     def _lane(self, key: tuple[str, str]) -> Lane:
@@ -454,9 +477,11 @@ class ReadyQueues:
         if lane is None:
             if len(self._lanes) >= self._lanes_max:
                 self._drop_empty_lanes()
-            lane = self._lanes[key] = new_lane(*key, self._held.order(key[0]), self._held)
-            lane.news = self._news
-            self._news.append(lane)
+            lane = self._lanes[key] = new_lane(
+                *key, self._blocked_jobs.order(key[0]), self._blocked_jobs
+            )
+            lane.news = self._changed_lanes
+            self._changed_lanes.append(lane)
         return lane
 
     def _drop_empty_lanes(self) -> None:
@@ -470,44 +495,52 @@ class ReadyQueues:
     def _trim(self, jobs: Iterable[Job], times: int = 1, started_ms: int = 0) -> None:
         """Account for jobs that are no longer ready. Each row stands for `times` similar jobs. If
         `started_ms` is set, also record them in the lane's start rate."""
-        for kind, run in groupby(jobs, key=spec_row_of):
-            some = list(run)
-            lane, gone = self._lanes.get(kind.lane), len(some) * times
+        for spec_row, run in groupby(jobs, key=spec_row_of):
+            same_spec = list(run)
+            lane, removed_count = self._lanes.get(spec_row.lane), len(same_spec) * times
             if lane is not None:
-                lane.trim(kind.spec.priority, gone)
-            if self._keyed and (keyed := self._keyed.get(kind.lane)) is not None:
-                keyed.trim(kind.spec.priority, gone)
-            if self._placed and kind.lane in self._placed:
-                self._placed[kind.lane].trim(gone)
+                lane.trim(spec_row.spec.priority, removed_count)
+            if self._keyed and (keyed := self._keyed.get(spec_row.lane)) is not None:
+                keyed.trim(spec_row.spec.priority, removed_count)
+            if self._placed and spec_row.lane in self._placed:
+                self._placed[spec_row.lane].trim(removed_count)
             if started_ms:
-                self._paces.of(kind.lane).add(gone, started_ms, some[0].run_at_ms)
+                self._start_rates.of(spec_row.lane).add(
+                    removed_count, started_ms, same_spec[0].run_at_ms
+                )
 
-    def before(self, job: Job) -> int:
+    def jobs_ahead(self, job: Job) -> int:
         """Count the jobs with the same queue, task and keys that are ahead of this ready job."""
         row = self._keys.jobs.get(job.id)
         if row is not None:
-            return self._keyed_lane(job.spec_row.lane, row.wants).before(row, job)
+            return self._keyed_lane(job.spec_row.lane, row.wants).jobs_ahead(row, job)
         return (
             jobs_before(lane, job)
             if (lane := self._lanes.get(job.spec_row.lane)) is not None
             else 0
         )
 
-    def turn_ms(self, job: Job, before: int, now_ms: int) -> tuple[int, int] | None:
-        """Estimate how long a ready job still waits, with `StartRate.turn_ms`. A job that waits in
-        the FIFO of its keys gets only those keys' share of the lane's starts.
+    def estimate_wait_ms(self, job: Job, jobs_ahead: int, now_ms: int) -> tuple[int, int] | None:
+        """Estimate how long a ready job still waits, with `StartRate.estimate_wait_ms`. A job that
+        waits in the FIFO of its keys gets only those keys' share of the lane's starts.
         """
-        pace = self._paces.get(job.spec_row.lane)
-        if pace is None:
+        start_rate = self._start_rates.get(job.spec_row.lane)
+        if start_rate is None:
             return None
-        row, key, headroom = self._keys.jobs.get(job.id), job.spec_row.lane, self._held.headroom
-        is_apart = row is not None and self._keyed_lane(key, row.wants).is_in_key_line(row, job)
+        row, key, headroom = (
+            self._keys.jobs.get(job.id),
+            job.spec_row.lane,
+            self._blocked_jobs.headroom,
+        )
+        is_in_key_line = row is not None and self._keyed_lane(key, row.wants).is_in_key_line(
+            row, job
+        )
         share = (
-            headroom.share(key, row)
-            if row is not None and is_apart and headroom is not None
+            headroom.running_fraction(key, row)
+            if row is not None and is_in_key_line and headroom is not None
             else 1.0
         )
-        return pace.turn_ms(before, now_ms, job.run_at_ms, share)
+        return start_rate.estimate_wait_ms(jobs_ahead, now_ms, job.run_at_ms, share)
 
     def lanes(self) -> Iterable[Lane]:
         """Return all lanes, including the line for each set of blocked keys."""
@@ -529,8 +562,8 @@ class ReadyQueues:
 
     def lanes_of(self, queues: Names, tasks: Names) -> list[AnyLane]:
         """Return the lanes that a worker with these offers can serve; `*` offers any queue."""
-        every = chain[AnyLane](self._lanes.values(), self._keyed.values())
-        return [*filter(self._offers(queues, tasks), every)]
+        all_lanes = chain[AnyLane](self._lanes.values(), self._keyed.values())
+        return [*filter(self._offers(queues, tasks), all_lanes)]
 
     def serve(
         self, queues: Names, tasks: Names, overtake_window_ms: OvertakeWindow | None = None
@@ -538,39 +571,39 @@ class ReadyQueues:
         """Return a priority queue of the lanes that a worker with these queues and tasks can serve.
         It stays up to date until `version` changes.
         """
-        every = chain[AnyLane](self._lanes.values(), self._keyed.values())
+        all_lanes = chain[AnyLane](self._lanes.values(), self._keyed.values())
         names, is_any = set(tasks), "*" in queues  # Inlined, because there may be 10,000 lanes.
-        some = [e for e in every if e.name in names and (is_any or e.queue in queues)]
-        served = LaneHeaps(self, some, self._offers(queues, tasks), overtake_window_ms)
-        self._served.keep(served)
-        return served
+        lanes = [e for e in all_lanes if e.name in names and (is_any or e.queue in queues)]
+        lane_heaps = LaneHeaps(self, lanes, self._offers(queues, tasks), overtake_window_ms)
+        self._listeners.keep(lane_heaps)
+        return lane_heaps
 
-    def follow(self, listener: Listener) -> None:
+    def subscribe(self, listener: Listener) -> None:
         """Subscribe `listener` to lanes whose first job changes. At first, all lanes count as
         changed."""
         listener.news = dict.fromkeys([*self._lanes.values(), *self._keyed.values()])
-        self._served.keep(listener)
+        self._listeners.keep(listener)
 
-    def with_jobs(self, queues: Names, names: Container[str]) -> list[AnyLane]:
+    def lanes_with_jobs(self, queues: Names, names: Container[str]) -> list[AnyLane]:
         """Return the non-empty, unpaused lanes of these queues and tasks, without scanning other
         queues."""
-        every = chain[AnyLane](*(t.offered(queues, names) for t in (self._lanes, self._keyed)))
-        return [e for e in every if not is_empty(e) and self.may_start(*e.key)]
+        all_lanes = chain[AnyLane](*(t.offered(queues, names) for t in (self._lanes, self._keyed)))
+        return [e for e in all_lanes if not is_empty(e) and self.may_start(*e.key)]
 
     def _offers(self, queues: Names, tasks: Names) -> Callable[[AnyLane], bool]:
-        offered, wanted, any_queue = set(tasks), set(queues), "*" in queues
+        task_names, queue_names, any_queue = set(tasks), set(queues), "*" in queues
 
         def offers(lane: AnyLane) -> bool:
-            is_offered = lane.name in offered and (any_queue or lane.queue in wanted)
+            is_offered = lane.name in task_names and (any_queue or lane.queue in queue_names)
             return is_offered and self.may_start(lane.queue, lane.name)
 
         return offers
 
     def publish_changes(self) -> None:
         """Pass the changed lanes to all listeners."""
-        if self._news:
-            self._served.notify(self._news)
-            self._news.clear()
+        if self._changed_lanes:
+            self._listeners.notify(self._changed_lanes)
+            self._changed_lanes.clear()
 
     def may_start(self, queue: str, name: str) -> bool:
         """Return whether jobs of this lane may be given to workers that offer it."""
@@ -578,14 +611,14 @@ class ReadyQueues:
 
     def take(self, lanes: Iterable[AnyLane], count: int) -> Sequence[Job]:
         """Remove up to `count` jobs from `lanes`, most urgent first, then longest due."""
-        served = LaneHeaps(self, lanes)
-        return served.take(count) if served.begin_round() else ()
+        lane_heaps = LaneHeaps(self, lanes)
+        return lane_heaps.take(count) if lane_heaps.begin_round() else ()
 
     def take_keyed(self, key: tuple[str, str], count: int) -> Sequence[Job]:
         """Remove up to `count` jobs from the keyed lane of this queue and task."""
         return self.take([lane], count) if (lane := self._keyed.get(key)) is not None else ()
 
-    def waits(self, lane: AnyLane) -> int:
+    def startable_count(self, lane: AnyLane) -> int:
         """Return how many jobs of the lane could be taken now, stale ones included."""
         if self.headroom is None or not lane:
             return len(lane)
@@ -601,7 +634,7 @@ class ReadyQueues:
             return False
         if self._arrivals:
             return False
-        if self.headroom is not None and not self.headroom.has_for_new(key, count):
+        if self.headroom is not None and not self.headroom.has_room_for_new(key, count):
             return False  # The dispatcher works out how many can start.
         return not self.held_from_priority and self.may_start(queue, name)
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import require_asked
+from cluster.api.access.queue_scope import require_queue_filter
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
@@ -25,10 +25,10 @@ from cluster.api.jobs.lookup_and_listing import (
     parse_job_id,
     unknown_job,
 )
-from cluster.api.jobs.many.bulk_cancel_retry_status import Selection, items_of, seen_by_ids
+from cluster.api.jobs.many.bulk_cancel_retry_status import Selection, items_of, visible_by_ids
 from cluster.api.jobs.many.replay_payload_patch import replay_merged
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
-from cluster.api.undo.begin_undoable_operation import Opened, open_undo
+from cluster.api.undo.begin_undoable_operation import UndoHandle, open_undo
 from cluster.machine import views
 from cluster.machine.commands import PurgeDead
 from cluster.machine.jobs import lifecycle
@@ -57,21 +57,21 @@ async def list_dead(call: Call[None, DeadLettersQuery]) -> Page[wire.JobView]:
     query, services = call.query, call.services
     before_id = decode_cursor(query.cursor)
     if filter_of(query) != DeadFilterRequest() or PRINCIPAL.get().queues:
-        found = await _fitting(services, query, before_id)
+        found = await _matching_dead_letters(services, query, before_id)
     else:
         found = views.dead_jobs(services.raft.state, JobFilter(), before_id, query.limit + 1)
     cut_to_preview(services, found, query.preview)
-    shown = found[: count_fitting_page(found[: query.limit])]
-    views.add_gate_facts(services.raft.state, shown)
-    items = [job_response(services, view) for view in shown]
-    return Page(items, encode_cursor(shown[-1].id) if len(shown) < len(found) else None)
+    page_jobs = found[: count_fitting_page(found[: query.limit])]
+    views.add_gate_facts(services.raft.state, page_jobs)
+    items = [job_response(services, view) for view in page_jobs]
+    return Page(items, encode_cursor(page_jobs[-1].id) if len(page_jobs) < len(found) else None)
 
 
-async def _fitting(
+async def _matching_dead_letters(
     services: Services, query: DeadLettersQuery, before_id: int
 ) -> list[views.JobView]:
     found: list[views.JobView] = []
-    async for failure in failures.fitting(services, filter_of(query), before_id):
+    async for failure in failures.matching_failures(services, filter_of(query), before_id):
         view = views.job(services.raft.state, failure.id)
         if view is not None and view.state == lifecycle.FAILED:
             found.append(view)
@@ -83,12 +83,12 @@ async def _fitting(
 @routes.add("GET", "/v1/dlq/groups", "Group dead letters by cause", need=READ_QUEUE)
 async def group_dead(call: Call[None, GroupsQuery]) -> FailureGroups:
     query, services = call.query, call.services
-    require_asked(with_tenant(query.queue))
-    wanted = filter_of(query)
-    groups = await call.singleton(failures.Scans).find(
+    require_queue_filter(with_tenant(query.queue))
+    dead_filter = filter_of(query)
+    groups = await call.singleton(failures.ScanCache).find(
         services,
-        ("groups", msgspec.json.encode(wanted, order="sorted")),
-        lambda slices: failures.groups_of(services, wanted, slices),
+        ("groups", msgspec.json.encode(dead_filter, order="sorted")),
+        lambda slices: failures.groups_of(services, dead_filter, slices),
         may_be_old=query.consistency == "stale",
     )
     items = [
@@ -115,23 +115,26 @@ async def _select_dead_letters(
     services: Services, request: ReplayRequest | PurgeRequest
 ) -> Selection:
     if request.ids is not None:
-        return seen_by_ids(services, request.ids)
-    chosen: list[int] = []
-    wanted, before_id = request.filter or DeadFilterRequest(), decode_cursor(request.cursor or "")
-    async for failure in failures.fitting(services, wanted, before_id):
-        if len(chosen) == IDS_MAX:
-            return Selection(chosen, [str(i) for i in chosen], more=True)
-        chosen.append(failure.id)
-    return Selection(chosen, [str(i) for i in chosen])
+        return visible_by_ids(services, request.ids)
+    job_ids: list[int] = []
+    dead_filter, before_id = (
+        request.filter or DeadFilterRequest(),
+        decode_cursor(request.cursor or ""),
+    )
+    async for failure in failures.matching_failures(services, dead_filter, before_id):
+        if len(job_ids) == IDS_MAX:
+            return Selection(job_ids, [str(i) for i in job_ids], more=True)
+        job_ids.append(failure.id)
+    return Selection(job_ids, [str(i) for i in job_ids])
 
 
 async def _bulk_answer(
-    services: Services, chosen: Selection, codes: list[int], status: str, undo: Opened
+    services: Services, selection: Selection, codes: list[int], status: str, undo: UndoHandle
 ) -> DeadAnswer:
-    items = await items_of(services, chosen, codes, status)
-    further_on = encode_cursor(chosen.valid()[-1]) if chosen.more else None
+    items = await items_of(services, selection, codes, status)
+    next_cursor = encode_cursor(selection.valid_ids()[-1]) if selection.more else None
     count = sum(item.ok for item in items)
-    return DeadAnswer(count, chosen.more, items, undo.response_id(codes), further_on)
+    return DeadAnswer(count, selection.more, items, undo.response_id(codes), next_cursor)
 
 
 @routes.add(
@@ -139,25 +142,25 @@ async def _bulk_answer(
     "/v1/dlq/replay",
     "Run dead letters again, optionally changed",
     need=OPERATE_QUEUE,
-    once=True,
+    needs_idempotency=True,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     services, request = call.services, call.body
-    chosen = await _select_dead_letters(services, request)
-    valid = chosen.valid()
-    command = retry_command(services, valid, request)
+    selection = await _select_dead_letters(services, request)
+    job_ids = selection.valid_ids()
+    command = retry_command(services, job_ids, request)
     command = with_failed_steps(services, command, request.failed_steps)
-    async with reserve_job_quota(services, len(valid)):
-        undo = await open_undo(services, "replay dead letters", len(valid), request.undo)
+    async with reserve_job_quota(services, len(job_ids)):
+        undo = await open_undo(services, "replay dead letters", len(job_ids), request.undo)
         command = replace(command, undo_id=undo.id)
         if request.payload_merge:
-            codes = await replay_merged(services, command, valid, request.payload_merge)
+            codes = await replay_merged(services, command, job_ids, request.payload_merge)
         else:
             codes = await propose_in_parts(
-                services, lambda part: replace(command, job_ids=part), valid
+                services, lambda part: replace(command, job_ids=part), job_ids
             )
-    return await _bulk_answer(services, chosen, codes, "pending", undo)
+    return await _bulk_answer(services, selection, codes, "pending", undo)
 
 
 @routes.add(
@@ -165,13 +168,13 @@ async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     "/v1/dlq/purge",
     "Purge dead letters; they stay in the job history",
     need=OPERATE_QUEUE,
-    once=True,
+    needs_idempotency=True,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def purge(call: Call[PurgeRequest, Query]) -> DeadAnswer:
     services = call.services
-    chosen = await _select_dead_letters(services, call.body)
-    valid = chosen.valid()
-    undo = await open_undo(services, "purge dead letters", len(valid), call.body.undo)
-    codes = await propose_in_parts(services, lambda part: PurgeDead(part, undo.id), valid)
-    return await _bulk_answer(services, chosen, codes, "failed", undo)
+    selection = await _select_dead_letters(services, call.body)
+    job_ids = selection.valid_ids()
+    undo = await open_undo(services, "purge dead letters", len(job_ids), call.body.undo)
+    codes = await propose_in_parts(services, lambda part: PurgeDead(part, undo.id), job_ids)
+    return await _bulk_answer(services, selection, codes, "failed", undo)

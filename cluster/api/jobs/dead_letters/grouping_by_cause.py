@@ -22,7 +22,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.payload_redaction import sees_errors
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import only_own
+from cluster.api.access.queue_scope import restrict_to_visible
 from cluster.api.access.response_decryption import plain_text
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import ReadQuery
@@ -39,12 +39,12 @@ QUEUES_MAX = 10
 SCANS_MAX = 32
 # The size of the cache of group ids. Every scan reads the same messages in the same order, so a
 # smaller LRU cache would never hit. A queue keeps 100,000 dead letters by default.
-GROUPED_MAX = 1 << 17
-OLD_MS = 1_000
+GROUP_ID_CACHE_SIZE = 1 << 17
+STALE_MS_MIN = 1_000
 IDLE_FACTOR = 20  # limits scanning to a twentieth of the time
 
 # Matches the parts of a message that vary between jobs: ids first, then other numbers.
-_VARIES = re.compile(
+_VARIABLE_PARTS = re.compile(
     r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
     r"|\b0x[0-9a-f]+\b"
     r"|\b(?=[a-z]*\d)[0-9a-f]{8,}\b"
@@ -80,15 +80,15 @@ class Group(Struct):
             self.queues.append(queue)
 
 
-def cleaned(message: str) -> str:
+def normalize_message(message: str) -> str:
     """Truncates an error message and replaces its ids and numbers with `#`."""
-    return _VARIES.sub("#", message[:MESSAGE_CHARACTERS_MAX]).strip()
+    return _VARIABLE_PARTS.sub("#", message[:MESSAGE_CHARACTERS_MAX]).strip()
 
 
-@lru_cache(maxsize=GROUPED_MAX)
+@lru_cache(maxsize=GROUP_ID_CACHE_SIZE)
 def group_id(name: str, error_type: str, message: str, tenant: str = "") -> str:
     """Returns the id of a failure group. The id is a hash, so it is the same on every node."""
-    text = "\0".join((name, error_type, cleaned(message), *filter(None, (tenant,))))
+    text = "\0".join((name, error_type, normalize_message(message), *filter(None, (tenant,))))
     return intern(blake2b(text.encode("utf-8", "replace"), digest_size=8).hexdigest())
 
 
@@ -96,8 +96,8 @@ def _group_of(failure: Failure, tenants: Collection[str]) -> tuple[str, str]:
     """Returns the group id and the tenant of a failure. Tenants never share a group."""
     tenant, dot, _ = failure.spec.queue.partition(".")
     tenant = tenant if dot and tenant in tenants else ""
-    named = failure.spec.name, failure.error_type, failure.error_message
-    return group_id(*named, tenant), tenant
+    cause = failure.spec.name, failure.error_type, failure.error_message
+    return group_id(*cause, tenant), tenant
 
 
 def filter_of(query: FailuresQuery) -> DeadFilterRequest:
@@ -108,18 +108,23 @@ def filter_of(query: FailuresQuery) -> DeadFilterRequest:
     )  # fmt: skip
 
 
-def _kind_of(wanted: DeadFilterRequest) -> JobFilter:
+def _job_filter_of(dead_filter: DeadFilterRequest) -> JobFilter:
     """Builds the filter on queue, task, tag and notes. Raises ProblemError if the caller may not
     see the queue."""
-    noted = search_of(wanted.metadata, wanted.description)
-    kind = "", with_tenant(wanted.queue or ""), wanted.name or "", wanted.tag or ""
-    return only_own(JobFilter(*kind, notes=noted))
+    notes_search = search_of(dead_filter.metadata, dead_filter.description)
+    filter_fields = (
+        "",
+        with_tenant(dead_filter.queue or ""),
+        dead_filter.name or "",
+        dead_filter.tag or "",
+    )
+    return restrict_to_visible(JobFilter(*filter_fields, notes=notes_search))
 
 
-def _filter_predicate(wanted: DeadFilterRequest, tenants: Collection[str]) -> Wants:
+def _filter_predicate(dead_filter: DeadFilterRequest, tenants: Collection[str]) -> Wants:
     """Returns a predicate for the rest of the filter: failure time, group and error text."""
-    group, text = wanted.group, (wanted.error or "").casefold()
-    until_ms = None if wanted.before is None else round(wanted.before.timestamp() * 1000)
+    group, text = dead_filter.group, (dead_filter.error or "").casefold()
+    until_ms = None if dead_filter.before is None else round(dead_filter.before.timestamp() * 1000)
 
     def fits(failure: Failure) -> bool:
         return (
@@ -131,25 +136,25 @@ def _filter_predicate(wanted: DeadFilterRequest, tenants: Collection[str]) -> Wa
     return fits
 
 
-async def fitting(
+async def matching_failures(
     services: Services,
-    wanted: DeadFilterRequest,
+    dead_filter: DeadFilterRequest,
     before_id: int = 0,
     slices: Slices | None = None,
 ) -> AsyncIterator[Failure]:
     """Yields the matching dead letters with ids below `before_id` (0: all), newest first. Raises
     ProblemError if the caller may not see the queue."""
     slices = slices or Slices(services.clock)
-    fits = _filter_predicate(wanted, access_views.tenants(services.raft.state))
-    is_blind = not sees_errors()
-    for found in views.failures(services.raft.state, _kind_of(wanted), before_id):
-        for failure in found:
+    matches = _filter_predicate(dead_filter, access_views.tenants(services.raft.state))
+    hides_errors = not sees_errors()
+    for batch in views.failures(services.raft.state, _job_filter_of(dead_filter), before_id):
+        for failure in batch:
             if services.data_keys.is_on:
                 message = plain_text(services, failure.error_message)
                 failure = replace(failure, error_message=message)  # noqa: PLW2901
-            if is_blind:  # Redact before filtering, or a filter could reveal the message.
+            if hides_errors:  # Redact before filtering, or a filter could reveal the message.
                 failure = replace(failure, error_message="")  # noqa: PLW2901
-            if fits(failure):
+            if matches(failure):
                 yield failure
         await slices.step()
 
@@ -162,51 +167,58 @@ class Scan(NamedTuple):
     found: Any
 
 
-class Scans:
+class ScanCache:
     """Caches scans of the dead letters and runs one scan at a time. There may be a million dead
     letters, and every open dashboard asks for the same scan."""
 
     def __init__(self) -> None:
-        self._known: OrderedDict[Hashable, Scan] = OrderedDict()
+        self._cache: OrderedDict[Hashable, Scan] = OrderedDict()
         self._lock = asyncio.Lock()
 
     async def find(
         self,
         services: Services,
-        asked: Hashable,
+        cache_key: Hashable,
         scan: Callable[[Slices], Awaitable[T]],
         *,
         may_be_old: bool,
     ) -> T:
-        """Returns the cached result for the query `asked`, or runs `scan` and caches its result."""
+        """Returns the cached result for the query `cache_key`, or runs `scan` and caches its
+        result."""
         clock = services.clock
-        asked = PRINCIPAL.get().queues, sees_errors(), asked  # cached per set of permissions
+        cache_key = (
+            PRINCIPAL.get().queues,
+            sees_errors(),
+            cache_key,
+        )  # cached per set of permissions
         async with self._lock:
-            mark = views.dead_mark(services.raft.state)
-            known = self._known.get(asked)
-            if known is not None and (
-                known.mark == mark or (may_be_old and clock.monotonic_ms() < known.until_ms)
+            version = views.dead_cache_key(services.raft.state)
+            cached = self._cache.get(cache_key)
+            if cached is not None and (
+                cached.mark == version or (may_be_old and clock.monotonic_ms() < cached.until_ms)
             ):
-                return known.found  # type: ignore[no-any-return]
+                return cached.found  # type: ignore[no-any-return]
             slices = Slices(clock)
-            found = await scan(slices)
-            until_ms = clock.monotonic_ms() + max(OLD_MS, IDLE_FACTOR * slices.worked_ms)
-            self._known[asked] = Scan(mark, until_ms, found)
-            self._known.move_to_end(asked)
-            if len(self._known) > SCANS_MAX:
-                self._known.popitem(last=False)
-            return found
+            result = await scan(slices)
+            until_ms = clock.monotonic_ms() + max(STALE_MS_MIN, IDLE_FACTOR * slices.worked_ms)
+            self._cache[cache_key] = Scan(version, until_ms, result)
+            self._cache.move_to_end(cache_key)
+            if len(self._cache) > SCANS_MAX:
+                self._cache.popitem(last=False)
+            return result
 
 
-async def groups_of(services: Services, wanted: DeadFilterRequest, slices: Slices) -> list[Group]:
+async def groups_of(
+    services: Services, dead_filter: DeadFilterRequest, slices: Slices
+) -> list[Group]:
     """Returns the groups of the matching dead letters, largest first."""
     groups: dict[str, Group] = {}
     tenants = access_views.tenants(services.raft.state)
-    async for failure in fitting(services, wanted, slices=slices):
+    async for failure in matching_failures(services, dead_filter, slices=slices):
         key, tenant = _group_of(failure, tenants)
         group = groups.get(key)
         if group is None:
-            message = cleaned(failure.error_message)
+            message = normalize_message(failure.error_message)
             group = groups[key] = Group(
                 key, failure.spec.name, failure.error_type, message, failure.error_message,
                 failure.id, [], tenant,

@@ -24,15 +24,19 @@ from cluster.api.http.request_body_decoding import (
     NDJSON_TYPES,
     as_utf8,
     decode_with_integral_floats,
-    has_far_more,
-    has_more,
-    invalid,
+    has_far_more_items,
+    has_more_items,
+    invalid_json_problem,
     media_type,
-    unreadable,
+    validation_problem,
 )
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.description_and_metadata import take_notes
-from cluster.api.jobs.keys_and_worker_requirements import are_plain, is_keyed, take_keys
+from cluster.api.jobs.keys_and_worker_requirements import (
+    are_plain,
+    has_side_table_fields,
+    take_keys,
+)
 from cluster.api.msgpack_to_json import to_json
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.commands import JobGroup
@@ -74,19 +78,19 @@ class Grouped:
 def cache_last_spec(make: MakeGroup) -> MakeGroup:
     """Decorates `make` to reuse its last `JobSpec` when the next request has the same options.
     Requests with time-dependent options are not cached."""
-    asked: tuple[object, ...] = ()
+    cached_key: tuple[object, ...] = ()
     spec: JobSpec | None = None
 
     def group(head: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
-        nonlocal asked, spec
+        nonlocal cached_key, spec
         principal = PRINCIPAL.get()
-        asks = head, principal.prefix, principal.label, settings
-        if spec is not None and asks == asked:
+        cache_key = head, principal.prefix, principal.label, settings
+        if spec is not None and cache_key == cached_key:
             return JobGroup(spec, [])
-        made = make(head, now_ms, settings)
-        if head.run_at is None and made == JobGroup(made.spec, []):
-            asked, spec = asks, made.spec
-        return made
+        new_group = make(head, now_ms, settings)
+        if head.run_at is None and new_group == JobGroup(new_group.spec, []):
+            cached_key, spec = cache_key, new_group.spec
+        return new_group
 
     return group
 
@@ -129,7 +133,7 @@ def take_homogeneous(
         if texts is None or not are_plain(heads) or heads[0].unique_key is not None:
             return None
         attachments = yield from take_notes(heads, (yield from take_keys(heads)))
-        if is_keyed(heads[0]):
+        if has_side_table_fields(heads[0]):
             return None
         grouped.keys = dict.fromkeys(range(len(texts)), attachments[0]) if attachments else {}
         return heads[0], texts
@@ -146,7 +150,7 @@ def take_payloads(requests: Requests, bytes_max: int) -> list[bytes] | None:
         return None
     jobs = cast(list[Any], requests)
     head = jobs[0]
-    if head.name != jobs[-1].name or head.unique_key is not None or is_keyed(head):
+    if head.name != jobs[-1].name or head.unique_key is not None or has_side_table_fields(head):
         return None
     payloads = [job.payload for job in jobs]
     try:
@@ -181,7 +185,7 @@ KEYED_FIELDS = PLAIN_FIELDS | {"keys"}
 NOTED_FIELDS = KEYED_FIELDS | {"description", "metadata"}
 
 Items = list[JobRequest | ProblemError]
-Read = Items | CompactBatch
+DecodedBatch = Items | CompactBatch
 T = TypeVar("T")
 
 
@@ -210,11 +214,17 @@ def _with_only_fields(kind: type[JobRequest], names: frozenset[str]) -> type[Str
     """Creates a variant of `kind` that accepts only the fields in `names`. It is faster, because
     every field costs time to initialise, compare and free, even if it is unused."""
     fields = msgspec.structs.fields(kind)
-    taken = [(each.name, each.type, each.default) for each in fields if each.name in names]
-    others: dict[str, Any] = {each.name: each.default for each in fields if each.name not in names}
-    others["RULES"] = kind.RULES.among(names)
+    included = [(each.name, each.type, each.default) for each in fields if each.name in names]
+    class_attributes: dict[str, Any] = {
+        each.name: each.default for each in fields if each.name not in names
+    }
+    class_attributes["RULES"] = kind.RULES.among(names)
     return msgspec.defstruct(
-        f"Plain{kind.__name__}", taken, namespace=others, forbid_unknown_fields=True, gc=False
+        f"Plain{kind.__name__}",
+        included,
+        namespace=class_attributes,
+        forbid_unknown_fields=True,
+        gc=False,
     )
 
 
@@ -250,7 +260,7 @@ _decode_raw_list = msgspec.json.Decoder(list[Raw]).decode
 _decode_line = msgspec.json.Decoder(_LineKind).decode
 _decode_raw_object = msgspec.json.Decoder(_RawBatch).decode
 _decode_homogeneous_body = msgspec.json.Decoder(_HomogeneousBody).decode
-_USUAL_OBJECT = re.compile(rb'\s*+\{\s*+"jobs"')
+_JOBS_OBJECT = re.compile(rb'\s*+\{\s*+"jobs"')
 _JOB = re.compile(rb'\{(?:(?!"jobs").)*?"(?:name|command)"', re.DOTALL)
 _LIST = re.compile(rb"\s*+\[\s*+")
 _OBJECT_WITH_LIST = re.compile(rb'\s*+\{\s*+"jobs"\s*+:\s*+\[\s*+')
@@ -258,7 +268,7 @@ _OBJECT_WITH_LIST = re.compile(rb'\s*+\{\s*+"jobs"\s*+:\s*+\[\s*+')
 
 def decode_batch(
     raw: bytes, content_type: str | None, job_bytes_max: int
-) -> Steps[tuple[Read, str]]:
+) -> Steps[tuple[DecodedBatch, str]]:
     """Decodes a batch. Returns the jobs, with an error in place of each invalid one, and the JSON
     pointer of their list. A job larger than `job_bytes_max` is rejected without being decoded.
 
@@ -268,7 +278,7 @@ def decode_batch(
     if not raw or raw.isspace():
         raise ProblemError("invalid_json", "the body is empty")
     if media in MSGPACK_TYPES:
-        _check_packed(raw)
+        _check_msgpack_count(raw)
         raw = yield from to_json(raw)
     else:
         raw = as_utf8(raw, content_type)
@@ -276,14 +286,14 @@ def decode_batch(
         if raw.startswith(COMPACT_BATCH_PREFIX):
             return _decode_homogeneous(raw), ""
         if _are_lines(raw, media, job_bytes_max):
-            return (yield from _lines(raw, job_bytes_max)), ""
+            return (yield from _decode_json_lines(raw, job_bytes_max)), ""
         yield
     try:
-        return (yield from _document(raw, job_bytes_max))
+        return (yield from _decode_document(raw, job_bytes_max))
     except msgspec.ValidationError as error:
-        raise invalid(error) from None
+        raise validation_problem(error) from None
     except msgspec.DecodeError as error:
-        raise unreadable(error, raw) from None
+        raise invalid_json_problem(error, raw) from None
     except RecursionError:
         raise ProblemError("validation", "the body is nested too deeply", pointer="") from None
 
@@ -296,11 +306,11 @@ def _decode_homogeneous(raw: bytes) -> CompactBatch:
             "send them as a plain list",
         )
     try:
-        found = _decode_homogeneous_body(raw)
-        common = bytes(found.like)
+        body = _decode_homogeneous_body(raw)
+        common = bytes(body.like)
         if len(common) <= COMMON_BYTES_MAX:
             (head,) = _decode_list(b"[%b]" % common)
-            return CompactBatch(head, found.payloads)
+            return CompactBatch(head, body.payloads)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ProblemError(
             "validation",
@@ -314,49 +324,49 @@ def _decode_homogeneous(raw: bytes) -> CompactBatch:
     )
 
 
-def _check_packed(raw: bytes) -> None:
+def _check_msgpack_count(raw: bytes) -> None:
     """Raises ProblemError if a MessagePack batch has too many jobs. Other errors are found
     later."""
-    bare = raw[:1] >= b"\xdc" or b"\x90" <= raw[:1] <= b"\x9f"
+    is_array = raw[:1] >= b"\xdc" or b"\x90" <= raw[:1] <= b"\x9f"
     try:
-        (_count_packed_list if bare else _count_packed_object)(raw)
+        (_count_packed_list if is_array else _count_packed_object)(raw)
     except msgspec.ValidationError as error:
         if "length <=" in str(error):
-            raise _too_many("" if bare else "/jobs") from None
+            raise _too_many("" if is_array else "/jobs") from None
     except (msgspec.DecodeError, RecursionError):
         return
 
 
-def _document(raw: bytes, job_bytes_max: int) -> Steps[tuple[Items, str]]:
-    bare = raw.lstrip()[:1] == b"["
-    jobs = _Jobs("" if bare else "/jobs", job_bytes_max)
-    if (yield from has_far_more(raw, BATCH_JOBS_MAX)):
+def _decode_document(raw: bytes, job_bytes_max: int) -> Steps[tuple[Items, str]]:
+    is_array = raw.lstrip()[:1] == b"["
+    jobs = _Jobs("" if is_array else "/jobs", job_bytes_max)
+    if (yield from has_far_more_items(raw, BATCH_JOBS_MAX)):
         raise _too_many(jobs.pointer)
-    if len(raw) > LONG_BYTES and (place := _place_of_list(raw, bare)) is not None:
-        yield from read_in_chunks(raw, *place, jobs.read_list)
+    if len(raw) > LONG_BYTES and (span := _list_span(raw, is_array)) is not None:
+        yield from read_in_chunks(raw, *span, jobs.read_list)
         return jobs.items, jobs.pointer
     try:
-        if bare:
+        if is_array:
             return _decode_list(raw), ""  # type: ignore[return-value]
         return _decode_object(raw).jobs, "/jobs"  # type: ignore[return-value]
     except msgspec.ValidationError:
-        if (yield from has_more(raw, BATCH_JOBS_MAX)):
+        if (yield from has_more_items(raw, BATCH_JOBS_MAX)):
             raise _too_many(jobs.pointer) from None
-        raws = _decode_raw_list(raw) if bare else _decode_raw_object(raw).jobs
+        raws = _decode_raw_list(raw) if is_array else _decode_raw_object(raw).jobs
     yield from jobs.read_each(raws)
     return jobs.items, jobs.pointer
 
 
-def _place_of_list(raw: bytes, bare: bool) -> tuple[int, int] | None:
+def _list_span(raw: bytes, is_array: bool) -> tuple[int, int] | None:
     """Returns the start and end offsets of the list's items, or None if they cannot be found."""
-    opening = (_LIST if bare else _OBJECT_WITH_LIST).match(raw)
+    opening = (_LIST if is_array else _OBJECT_WITH_LIST).match(raw)
     closing = raw[-TAIL_BYTES:].rstrip()
-    if not bare and closing.endswith(b"}"):
+    if not is_array and closing.endswith(b"}"):
         closing = closing[:-1].rstrip()
     if opening is None or not closing.endswith(b"]"):
         return None
-    cut_off = len(raw[-TAIL_BYTES:]) - len(closing[:-1].rstrip())
-    return opening.end(), len(raw) - cut_off
+    trailer_bytes = len(raw[-TAIL_BYTES:]) - len(closing[:-1].rstrip())
+    return opening.end(), len(raw) - trailer_bytes
 
 
 def _are_lines(raw: bytes, media: str, job_bytes_max: int) -> bool:
@@ -366,7 +376,7 @@ def _are_lines(raw: bytes, media: str, job_bytes_max: int) -> bool:
         return False
     if media in NDJSON_TYPES:
         return True
-    if _USUAL_OBJECT.match(raw):
+    if _JOBS_OBJECT.match(raw):
         return False
     first = raw.lstrip().partition(b"\n")[0]
     if len(first) > job_bytes_max:
@@ -374,12 +384,12 @@ def _are_lines(raw: bytes, media: str, job_bytes_max: int) -> bool:
     try:
         line = _decode_line(first)
     except (msgspec.DecodeError, RecursionError):
-        # This is a syntax error or a multi-line job. `_lines` reports which.
+        # This is a syntax error or a multi-line job. `_decode_json_lines` reports which.
         return _JOB.match(raw.lstrip()[:BEGINNING_BYTES]) is not None
     return line.jobs is UNSET and not (line.name is UNSET and line.command is UNSET)
 
 
-def _lines(raw: bytes, job_bytes_max: int) -> Steps[Items]:
+def _decode_json_lines(raw: bytes, job_bytes_max: int) -> Steps[Items]:
     """Decodes JSON Lines. Raises ProblemError if the body is some other kind of document."""
     if raw.count(b"\n") > 2 * BATCH_JOBS_MAX:  # every other line may be empty
         raise _too_many("")
@@ -436,7 +446,7 @@ class _Jobs:
         self.pointer = pointer
         self._job_bytes_max = job_bytes_max
         self.items: Items = []
-        self._wrong = 0
+        self._error_count = 0
 
     def read_list(self, text: bytes) -> Steps[None]:
         try:
@@ -466,8 +476,8 @@ class _Jobs:
                 )
                 item: JobRequest | ProblemError = ProblemError("payload_too_large", message)
             else:
-                item = _decode_one(raw, JobRequest if self._wrong < EXPLAINED_MAX else None)
-            self._wrong += isinstance(item, ProblemError)
+                item = _decode_one(raw, JobRequest if self._error_count < EXPLAINED_MAX else None)
+            self._error_count += isinstance(item, ProblemError)
             self.items.append(item)
 
 
@@ -478,10 +488,12 @@ def _decode_one(raw: Raw | bytes, kind: type | None) -> JobRequest | ProblemErro
         except msgspec.ValidationError as error:
             return decode_with_integral_floats(_decode_job, bytes(raw), error)
     except msgspec.ValidationError as final:
-        return invalid(final, kind)
+        return validation_problem(final, kind)
     except msgspec.DecodeError as error:
         problem = (
-            unreadable(error, bytes(raw)) if kind else ProblemError("invalid_json", str(error))
+            invalid_json_problem(error, bytes(raw))
+            if kind
+            else ProblemError("invalid_json", str(error))
         )
         return ProblemError("invalid_json", problem.detail, pointer=problem.pointer or "")
     except RecursionError:

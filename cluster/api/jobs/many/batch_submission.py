@@ -25,7 +25,7 @@ from cluster.api.endpoint_framework import (
 from cluster.api.errors import ProblemError
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.jobs.admission import refusals, wanted_by
+from cluster.api.jobs.admission import admission_errors, count_by_queue
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.declared_task_defaults import batch_with_defaults, has_declarations
 from cluster.api.jobs.job_dependencies import UnknownJobs
@@ -37,7 +37,7 @@ from cluster.api.jobs.write_route_helpers import (
     KEY_TTL,
     PREFER,
     AtomicBatchKey,
-    answered_before,
+    earlier_local_result,
     earlier_result,
     ids_of,
     propose,
@@ -79,7 +79,7 @@ LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
     fills_memory=True,
     answer=BatchAnswer,
     status=201,
-    also=(
+    other_responses=(
         ExtraResponse(
             201, BatchMinimal, "With `Prefer: return=minimal`: only the first and last id"
         ),
@@ -98,17 +98,19 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
     services, request = call.services, call.request
     key = request_key(request, call.raw, services)
     slices = Slices(services.clock)
-    kind = request.headers.get("Content-Type")
-    items, pointer = await slices.run(decode_batch(call.raw, kind, _job_bytes_max(services)))
+    content_type = request.headers.get("Content-Type")
+    items, pointer = await slices.run(
+        decode_batch(call.raw, content_type, _job_bytes_max(services))
+    )
     check_count(len(items), pointer)
     if has_declarations(services):
         items = await slices.run(batch_with_defaults(services, items))
     grouped = await slices.run(group_jobs(items, services.clock.now_ms(), services.settings))
-    full = await slices.run(_refuse_overflow(services, grouped))
+    admission_problems = await slices.run(_refuse_overflow(services, grouped))
     warnings: list[str] = []
     if isinstance(key, AtomicBatchKey):
-        with _by_place(grouped, pointer):
-            result = await submit_atomic(services, key, grouped, full)
+        with _with_error_pointers(grouped, pointer):
+            result = await submit_atomic(services, key, grouped, admission_problems)
         count = max(len(items), len(grouped.accepted))
         answer = await slices.run(_answer(grouped, result, count, pointer, False, warnings))
         if key.is_counted:
@@ -117,23 +119,23 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
     while grouped.groups:
         keys = [grouped.keys.get(at) for at in grouped.accepted] if grouped.keys else ()
         try:
-            with _by_place(grouped, pointer):
+            with _with_error_pointers(grouped, pointer):
                 result = await submit_admitted(services, grouped.groups, key, keys)
         except ProblemError as problem:
             if problem.code != "queue_full":
                 raise
             # A queue filled up meanwhile. Reject its jobs and try again with the others.
-            full += await slices.run(_refuse_overflow(services, grouped))
+            admission_problems += await slices.run(_refuse_overflow(services, grouped))
         else:
-            warnings = _unmet(services, result, keys)
+            warnings = _requirement_warnings(services, result, keys)
             break
     else:
-        answered = await earlier_result(services, key)
-        if answered is None and full and len(full) == len(items):
-            raise full[0]
-        result = answered or Submitted(0, 0)
+        earlier = await earlier_result(services, key)
+        if earlier is None and admission_problems and len(admission_problems) == len(items):
+            raise admission_problems[0]
+        result = earlier or Submitted(0, 0)
     if result.replayed and len(ids_of(result)) != len(grouped.accepted):
-        grouped = await _as_first_time(call, result)
+        grouped = await _original_grouping(call, result)
     minimal = "return=minimal" in request.headers.get("Prefer", "")
     if not grouped.errors and result.ids is None and not warnings:
         headers, body = accepted(result, minimal, services.raft.feature_level)
@@ -153,11 +155,11 @@ def accepted(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, st
     if not minimal:
         return headers, _all_ids(result)
     headers["Preference-Applied"] = "return=minimal"
-    return headers, encode_json(_minimal(result, []))
+    return headers, encode_json(_minimal_answer(result, []))
 
 
 @contextmanager
-def _by_place(grouped: Grouped, pointer: str) -> Iterator[None]:
+def _with_error_pointers(grouped: Grouped, pointer: str) -> Iterator[None]:
     """Makes an `UnknownJobs` error, which rejects the whole batch, point at the faulty jobs."""
     try:
         yield
@@ -168,23 +170,23 @@ def _by_place(grouped: Grouped, pointer: str) -> Iterator[None]:
 def _refuse_overflow(services: Services, grouped: Grouped) -> Steps[list[ProblemError]]:
     """Rejects all of the batch's jobs for each queue that cannot take them all. Updates `grouped`
     and returns one error per rejected job."""
-    full = yield from refusals(services, wanted_by(grouped.groups))
-    if not full:
+    problem_by_queue = yield from admission_errors(services, count_by_queue(grouped.groups))
+    if not problem_by_queue:
         return []
-    kept: list[JobGroup] = []
+    admitted_groups: list[JobGroup] = []
     accepted: list[int] = []
     refused: list[ProblemError] = []
     positions = iter(grouped.accepted)
     for group in grouped.groups:
         members = [next(positions) for _ in group.payloads]
-        problem = full.get(group.spec.queue)
+        problem = problem_by_queue.get(group.spec.queue)
         if problem is None:
-            kept.append(group)
+            admitted_groups.append(group)
             accepted += members
         else:
             refused += [problem] * len(members)
             grouped.errors.update(dict.fromkeys(members, problem))
-    grouped.groups, grouped.accepted = kept, accepted
+    grouped.groups, grouped.accepted = admitted_groups, accepted
     return refused
 
 
@@ -193,7 +195,7 @@ def _job_bytes_max(services: Services) -> int:
     return BODY_BYTES_MAX + services.settings.payload_max_bytes
 
 
-async def _as_first_time(call: Call[None, Query], result: Submitted) -> Grouped:
+async def _original_grouping(call: Call[None, Query], result: Submitted) -> Grouped:
     """Reconstructs which jobs a repeated batch created the first time, when some of them would be
     rejected now. It validates them at time 0, because their timestamps were valid then."""
     slices, kind = Slices(call.services.clock), call.request.headers.get("Content-Type")
@@ -232,27 +234,29 @@ def _answer(
     headers = dict(REPLAYED) if result.replayed else {}
     if minimal and result.ids is None:
         headers["Preference-Applied"] = "return=minimal"
-        return respond(_minimal(result, errors), status, headers)
-    existing = _existing(grouped.accepted, result)
+        return respond(_minimal_answer(result, errors), status, headers)
+    existing = _duplicate_positions(grouped.accepted, result)
     body = BatchAnswer(_ids(grouped.accepted, result, count), errors, existing, warnings)
     return respond(body, status, headers or None)
 
 
-def _unmet(services: Services, result: Submitted, keys: Sequence[KeysOrNotes]) -> list[str]:
+def _requirement_warnings(
+    services: Services, result: Submitted, keys: Sequence[KeysOrNotes]
+) -> list[str]:
     """Returns warnings about requirements that no worker meets, from one job per distinct set."""
     if KeySet not in map(type, keys):
         return []
-    first: dict[KeySet, int] = {}
+    first_job_ids: dict[KeySet, int] = {}
     for job_id, each in zip(ids_of(result), keys, strict=False):
         if job_id and isinstance(each, KeySet) and each.wants is not None:
-            first.setdefault(each, job_id)
+            first_job_ids.setdefault(each, job_id)
     state = services.raft.state
-    found = views.jobs_of(state, islice(first.values(), WARNINGS_MAX), JobFilter())
+    found = views.jobs_of(state, islice(first_job_ids.values(), WARNINGS_MAX), JobFilter())
     views.add_gate_facts(state, found)
     return [f"job {view.id}: {view.unmet}" for view in found if view.unmet]
 
 
-def _minimal(result: Submitted, errors: list[BatchError]) -> BatchMinimal:
+def _minimal_answer(result: Submitted, errors: list[BatchError]) -> BatchMinimal:
     if not result.count:
         return BatchMinimal(None, None, 0, errors)
     last = result.first + result.count - 1
@@ -260,8 +264,8 @@ def _minimal(result: Submitted, errors: list[BatchError]) -> BatchMinimal:
 
 
 def _error(index: int, problem: ProblemError, pointer: str) -> BatchError:
-    place = None if problem.pointer is None else f"{pointer}/{index}{problem.pointer}"
-    return BatchError(index, problem.code, problem.detail, place)
+    full_pointer = None if problem.pointer is None else f"{pointer}/{index}{problem.pointer}"
+    return BatchError(index, problem.code, problem.detail, full_pointer)
 
 
 def _ids(accepted: Sequence[int], result: Submitted, count: int) -> list[str | None]:
@@ -271,30 +275,30 @@ def _ids(accepted: Sequence[int], result: Submitted, count: int) -> list[str | N
     return ids
 
 
-def _existing(accepted: Sequence[int], result: Submitted) -> list[int]:
+def _duplicate_positions(accepted: Sequence[int], result: Submitted) -> list[int]:
     """Returns the positions of duplicates: jobs that existed before or occur earlier in the
     batch."""
     if result.ids is None:
         return []
     created = set(range(result.first, result.first + result.count))
-    found = []
+    duplicates = []
     for position, job_id in zip(accepted, result.ids, strict=True):
         if job_id in created:
             created.remove(job_id)
         elif job_id:
-            found.append(position)
-    return found
+            duplicates.append(position)
+    return duplicates
 
 
 def _all_ids(result: Submitted) -> bytes:
     """Builds the response body for a fully accepted batch. Ids need no JSON escaping."""
     if not result.count:
         return encode_json(BatchAnswer([], []))
-    ids = '","'.join(_texts_of(result.first, result.first + result.count))
+    ids = '","'.join(_format_id_runs(result.first, result.first + result.count))
     return b'{"ids":["%b"],"errors":[]}' % ids.encode()
 
 
-def _texts_of(first: int, end: int) -> Iterator[str]:
+def _format_id_runs(first: int, end: int) -> Iterator[str]:
     """Formats the job ids in [first, end) for a JSON list, and yields them in runs joined by `","`.
     Up to a thousand consecutive ids differ only in their last three digits, so each run takes a
     single join.
@@ -311,7 +315,10 @@ def _texts_of(first: int, end: int) -> Iterator[str]:
 
 
 async def submit_atomic(
-    services: Services, key: AtomicBatchKey, grouped: Grouped, full: Sequence[ProblemError]
+    services: Services,
+    key: AtomicBatchKey,
+    grouped: Grouped,
+    admission_problems: Sequence[ProblemError],
 ) -> Submitted:
     """Submits an atomic batch, as outbox relays send it: either all jobs are accepted or none.
     Updates `grouped` to show which. A repeated request gets the original outcome.
@@ -321,11 +328,11 @@ async def submit_atomic(
     only errors are for lack of room, the first one is raised and the key stays unused.
     """
     count = len(grouped.accepted) + len(grouped.errors)
-    if full and len(full) == len(grouped.errors):
-        answered = answered_before(services, key)
-        if answered is None:
-            raise full[0]
-        result = answered
+    if admission_problems and len(admission_problems) == len(grouped.errors):
+        earlier = earlier_local_result(services, key)
+        if earlier is None:
+            raise admission_problems[0]
+        result = earlier
     elif grouped.errors:
         result = await propose(services, SubmitJobs([], key.key, key.fingerprint, key.ttl_ms))
     else:

@@ -17,13 +17,13 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.queue_scope import hide_others, only_own
+from cluster.api.access.queue_scope import hide_invisible_ids, restrict_to_visible
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import reserve_job_quota
-from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, statuses
+from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, statuses_from_peers
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup_and_listing import (
     DEAD_STATUSES,
@@ -31,8 +31,8 @@ from cluster.api.jobs.lookup_and_listing import (
     filter_of,
     find_job,
     job_id_of,
-    kinds_of,
     live_ids,
+    matching_specs,
     page,
     unknown_job,
 )
@@ -67,28 +67,28 @@ async def select(
     by_filter: Callable[[Services, JobFilter], Awaitable[Selection]],
 ) -> Selection:
     if request.filter is None:
-        return seen_by_ids(services, request.ids or [])
+        return visible_by_ids(services, request.ids or [])
     return await by_filter(services, filter_of(request.filter, services.clock.now_ms()))
 
 
-def failed_item(shown: str, problem: ProblemError) -> ItemResult:
-    return ItemResult(shown, False, None, problem.code, problem.detail)
+def failed_item(id_text: str, problem: ProblemError) -> ItemResult:
+    return ItemResult(id_text, False, None, problem.code, problem.detail)
 
 
 async def items_of(
-    services: Services, chosen: Selection, codes: list[int], status: str
+    services: Services, selection: Selection, codes: list[int], status: str
 ) -> list[ItemResult]:
     """Builds one result per job. `codes` has the result codes of the valid ids, in order."""
-    answers, items, slices = iter(codes), list[ItemResult](), Slices(services.clock)
-    if len(codes) == len(chosen.ids) and not any(codes):  # the usual case: all succeeded
+    remaining_codes, items, slices = iter(codes), list[ItemResult](), Slices(services.clock)
+    if len(codes) == len(selection.ids) and not any(codes):  # the usual case: all succeeded
         for start in range(0, len(codes), PART_JOBS):
-            shown = chosen.shown[start : start + PART_JOBS]
-            items += map(ItemResult, shown, repeat(True), repeat(status))
+            id_texts = selection.id_texts[start : start + PART_JOBS]
+            items += map(ItemResult, id_texts, repeat(True), repeat(status))
             await asyncio.sleep(0)
         return items
-    for job_id, text in zip(chosen.ids, chosen.shown, strict=True):
+    for job_id, text in zip(selection.ids, selection.id_texts, strict=True):
         await slices.step()
-        code = Rejected.UNKNOWN_JOB if job_id is None else next(answers)
+        code = Rejected.UNKNOWN_JOB if job_id is None else next(remaining_codes)
         if code == Rejected.UNKNOWN_JOB:  # Hidden jobs get the same message as missing ones.
             items.append(failed_item(text, unknown_job(text)))
         elif code:
@@ -98,19 +98,19 @@ async def items_of(
     return items
 
 
-async def _dry_run(services: Services, chosen: Selection, retry: RetryJobs | None) -> BulkAnswer:
+async def _dry_run(services: Services, selection: Selection, retry: RetryJobs | None) -> BulkAnswer:
     """Answers a dry run: lists the dead letters that `retry` would run again or, without `retry`,
     the unfinished jobs."""
     state, is_dead = services.raft.state, retry is not None
     items, slices = list[ItemResult](), Slices(services.clock)
-    for job_id in chosen.valid():
+    for job_id in selection.valid_ids():
         await slices.step()
         view = views.job(state, job_id)
         if retry is not None and why_not_retryable(state, job_id, failed_steps_of(retry)):
             continue
         if view is not None and (view.state == lifecycle.FAILED) == is_dead:
             items.append(ItemResult(str(job_id), True, lifecycle.STATUS[view.state]))
-    return BulkAnswer(items, chosen.more)
+    return BulkAnswer(items, selection.more)
 
 
 async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list[int]) -> list[int]:
@@ -126,21 +126,21 @@ async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list
     "/v1/jobs/cancel",
     "Cancel many jobs",
     need=SUBMIT_QUEUE,
-    once=lambda body: body.filter is not None,
+    needs_idempotency=lambda body: body.filter is not None,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     services = call.services
-    chosen = await select(services, call.body, live_by_filter)
+    selection = await select(services, call.body, live_by_filter)
     if call.body.dry_run:
-        return await _dry_run(services, chosen, None)
-    valid = chosen.valid()
-    undo = await open_undo(services, "cancel jobs", len(valid), call.body.undo)
+        return await _dry_run(services, selection, None)
+    job_ids = selection.valid_ids()
+    undo = await open_undo(services, "cancel jobs", len(job_ids), call.body.undo)
     is_pending = call.body.filter is not None and call.body.filter.status == "pending"
     command = CancelJobs([], "cancelled by a client", undo.id, is_pending)
-    codes = await cancel_in_parts(services, command, valid)
-    items = await items_of(services, chosen, codes, "cancelled")
-    return BulkAnswer(items, chosen.more, undo.response_id(codes))
+    codes = await cancel_in_parts(services, command, job_ids)
+    items = await items_of(services, selection, codes, "cancelled")
+    return BulkAnswer(items, selection.more, undo.response_id(codes))
 
 
 @routes.add(
@@ -148,34 +148,36 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     "/v1/jobs/retry",
     "Run many failed jobs again",
     need=SUBMIT_QUEUE,
-    once=True,
+    needs_idempotency=True,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
     services = call.services
-    chosen = await select(services, call.body, dead_by_filter)
+    selection = await select(services, call.body, dead_by_filter)
     command = retry_command(services, [], JobChangesRequest())
     command = with_failed_steps(services, command, call.body.failed_steps)
     if call.body.dry_run:
-        return await _dry_run(services, chosen, command)
-    valid = chosen.valid()
-    async with reserve_job_quota(services, len(valid)):
-        undo = await open_undo(services, "retry jobs", len(valid), call.body.undo)
+        return await _dry_run(services, selection, command)
+    job_ids = selection.valid_ids()
+    async with reserve_job_quota(services, len(job_ids)):
+        undo = await open_undo(services, "retry jobs", len(job_ids), call.body.undo)
         command = replace(command, undo_id=undo.id)
-        codes = await propose_in_parts(services, lambda part: replace(command, job_ids=part), valid)
-    items = await items_of(services, chosen, codes, "pending")
-    return BulkAnswer(items, chosen.more, undo.response_id(codes))
+        codes = await propose_in_parts(
+            services, lambda part: replace(command, job_ids=part), job_ids
+        )
+    items = await items_of(services, selection, codes, "pending")
+    return BulkAnswer(items, selection.more, undo.response_id(codes))
 
 
 @routes.add("POST", "/v1/jobs/status", "Show the status of many jobs", need=READ_QUEUE)
 async def status_jobs(call: Call[StatusRequest, ReadQuery]) -> BulkAnswer:
     services, request = call.services, call.body
     if request.filter is not None:
-        wanted = filter_of(request.filter, services.clock.now_ms())
+        job_filter = filter_of(request.filter, services.clock.now_ms())
         items, before_id = list[ItemResult](), 0
         while len(items) < IDS_MAX:
             limit = min(JOBS_PER_LOOKUP, IDS_MAX - len(items))
-            found, before_id = await page(services, wanted, before_id, limit)
+            found, before_id = await page(services, job_filter, before_id, limit)
             items += [ItemResult(str(v.id), True, lifecycle.STATUS[v.state]) for v in found]
             if not before_id:
                 break
@@ -184,12 +186,12 @@ async def status_jobs(call: Call[StatusRequest, ReadQuery]) -> BulkAnswer:
     return BulkAnswer(await _statuses(call, by_ids(request.ids or [])), False)
 
 
-async def _statuses(call: Call[StatusRequest, ReadQuery], chosen: Selection) -> list[ItemResult]:
+async def _statuses(call: Call[StatusRequest, ReadQuery], selection: Selection) -> list[ItemResult]:
     """Returns one status per job, and asks other nodes for jobs missing from the local history."""
     services = call.services
     items, slices = list[ItemResult](), Slices(services.clock)
     missing: dict[str, list[int]] = {}  # positions in the response, by job id
-    for job_id, text in zip(chosen.ids, chosen.shown, strict=True):
+    for job_id, text in zip(selection.ids, selection.id_texts, strict=True):
         await slices.step()
         if job_id is None:
             items.append(failed_item(text, unknown_job(text)))
@@ -203,12 +205,12 @@ async def _statuses(call: Call[StatusRequest, ReadQuery], chosen: Selection) -> 
         else:
             items.append(ItemResult(text, True, lifecycle.STATUS[view.state]))
     if missing and call.query.consistency != "stale":
-        from_peers = await statuses(
+        from_peers = await statuses_from_peers(
             call.request, services, call.request.app[SESSION], list(missing)
         )
-        for known, item in from_peers.items():
-            for place in missing[known]:
-                items[place] = msgspec.structs.replace(item, id=items[place].id)
+        for id_text, item in from_peers.items():
+            for position in missing[id_text]:
+                items[position] = msgspec.structs.replace(item, id=items[position].id)
     return items
 
 
@@ -220,10 +222,10 @@ class Selection(NamedTuple):
     """The jobs that a bulk request acts on. `more` is true if further jobs match the filter."""
 
     ids: Sequence[int | None]  # None where the input is not a valid id
-    shown: list[str]  # the ids as the client sent them
+    id_texts: list[str]  # the ids as the client sent them
     more: bool = False
 
-    def valid(self) -> list[int]:
+    def valid_ids(self) -> list[int]:
         return [job_id for job_id in self.ids if job_id is not None]
 
 
@@ -231,37 +233,37 @@ def by_ids(ids: Sequence[str | int]) -> Selection:
     return Selection([job_id_of(i) for i in ids], [str(i) for i in ids])
 
 
-def seen_by_ids(services: Services, ids: Sequence[str | int]) -> Selection:
+def visible_by_ids(services: Services, ids: Sequence[str | int]) -> Selection:
     """Selects jobs by id, and treats jobs that the caller may not see as invalid ids."""
-    chosen = by_ids(ids)
-    return chosen._replace(ids=hide_others(services, chosen.ids))
+    selection = by_ids(ids)
+    return selection._replace(ids=hide_invisible_ids(services, selection.ids))
 
 
-async def live_by_filter(services: Services, wanted: JobFilter) -> Selection:
+async def live_by_filter(services: Services, job_filter: JobFilter) -> Selection:
     """Selects the unfinished jobs that match a filter, in parts so as not to block the loop."""
-    wanted, last_id = only_own(wanted), 0
-    kinds = await kinds_of(services, wanted)
+    job_filter, last_id = restrict_to_visible(job_filter), 0
+    kinds = await matching_specs(services, job_filter)
     ids: list[int] = []
     while len(ids) <= IDS_MAX:
-        part = await live_ids(services, wanted, kinds, last_id, IDS_MAX + 1)
+        part = await live_ids(services, job_filter, kinds, last_id, IDS_MAX + 1)
         for start in range(0, len(part), PART_JOBS):
-            some = part[start : start + PART_JOBS]
-            ids += views.still_fitting(services.raft.state, some, wanted)
+            batch = part[start : start + PART_JOBS]
+            ids += views.still_matching(services.raft.state, batch, job_filter)
             await asyncio.sleep(0)
         if len(part) <= IDS_MAX:
             break
         last_id = part[-1]
-    return _first(ids)
+    return _limited_selection(ids)
 
 
-async def dead_by_filter(services: Services, wanted: JobFilter) -> Selection:
+async def dead_by_filter(services: Services, job_filter: JobFilter) -> Selection:
     """Selects the dead letters that match a filter."""
-    wanted = only_own(wanted)
-    if wanted.status not in DEAD_STATUSES:
-        return _first([])
-    return _first(await dead_ids(services, wanted, 0, IDS_MAX + 1))
+    job_filter = restrict_to_visible(job_filter)
+    if job_filter.status not in DEAD_STATUSES:
+        return _limited_selection([])
+    return _limited_selection(await dead_ids(services, job_filter, 0, IDS_MAX + 1))
 
 
-def _first(ids: list[int]) -> Selection:
+def _limited_selection(ids: list[int]) -> Selection:
     chosen = ids[:IDS_MAX]
     return Selection(chosen, [str(i) for i in chosen], len(ids) > IDS_MAX)

@@ -26,7 +26,7 @@ from cluster.api.jobs.write_route_helpers import (
     request_key,
     submit,
 )
-from cluster.machine.jobs.lifecycle import FOR_JOBS_MS
+from cluster.machine.jobs.lifecycle import BLOCKED_DUE_MS
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.views import JobFilter, JobView
 from quorate.wire.bulk_operations import ClonedJob, ClonesAnswer, ClonesRequest
@@ -48,43 +48,44 @@ routes = Routes("jobs")
 async def clone_jobs(call: Call[ClonesRequest, Query]) -> ClonesAnswer:
     """Jobs are cloned newest first. Each request submits all of its clones or none. If an original
     was scheduled for a time that is still in the future, its clone runs at that time."""
-    services, asked = call.services, call.body
-    key, selector = request_key(call.request, call.raw, services), asked.filter
-    noted = search_of(selector.metadata, selector.description)
-    kind = (
+    services, request = call.services, call.body
+    key, selector = request_key(call.request, call.raw, services), request.filter
+    notes_search = search_of(selector.metadata, selector.description)
+    filter_fields = (
         selector.status or "",
         with_tenant(selector.queue or ""),
         selector.name or "",
         selector.tag or "",
     )
-    wanted = JobFilter(*kind, notes=noted)
-    found, before_id = await page(services, wanted, decode_cursor(asked.cursor), AT_ONCE)
+    job_filter = JobFilter(*filter_fields, notes=notes_search)
+    found, before_id = await page(services, job_filter, decode_cursor(request.cursor), AT_ONCE)
     if (count := count_fitting_page(found)) < len(found):
         found, before_id = found[:count], found[count - 1].id
-    since_ms = asked.ended_since.timestamp() * 1000 if asked.ended_since is not None else 0
-    chosen = [view for view in found if view.finished_ms >= since_ms]
+    since_ms = request.ended_since.timestamp() * 1000 if request.ended_since is not None else 0
+    originals = [view for view in found if view.finished_ms >= since_ms]
     cursor = encode_cursor(before_id) if before_id else None
-    if asked.dry_run or not chosen:
-        return ClonesAnswer([ClonedJob(str(view.id), None) for view in chosen], cursor)
+    if request.dry_run or not originals:
+        return ClonesAnswer([ClonedJob(str(view.id), None) for view in originals], cursor)
     changes = JobChangesRequest()
     now_ms = services.clock.now_ms()
     groups = [
-        _as_planned(await clone_group(services, view, changes), view, now_ms) for view in chosen
+        _with_original_times(await clone_group(services, view, changes), view, now_ms)
+        for view in originals
     ]
-    again = [extras_of_clone(view, changes) for view in chosen]
-    result = await submit(services, groups, key, again)
+    extras = [extras_of_clone(view, changes) for view in originals]
+    result = await submit(services, groups, key, extras)
     items = [
         ClonedJob(str(view.id), str(clone) if clone else None)
-        for view, clone in zip(chosen, ids_of(result), strict=False)
+        for view, clone in zip(originals, ids_of(result), strict=False)
     ]
     return ClonesAnswer(items, cursor)
 
 
-def _as_planned(group: JobGroup, view: JobView, now_ms: int) -> JobGroup:
+def _with_original_times(group: JobGroup, view: JobView, now_ms: int) -> JobGroup:
     """Copies the original's start and expiry times if they are still in the future. Otherwise a
     reminder for next week would be sent today."""
     return replace(
         group,
-        run_at_ms=view.run_at_ms if now_ms < view.run_at_ms < FOR_JOBS_MS else 0,
+        run_at_ms=view.run_at_ms if now_ms < view.run_at_ms < BLOCKED_DUE_MS else 0,
         expires_at_ms=view.expires_at_ms if now_ms < view.expires_at_ms else 0,
     )

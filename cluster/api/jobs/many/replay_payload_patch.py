@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.actors.proposals.audit_context import SIGNER, one_entry
+from cluster.actors.proposals.audit_context import SIGNER, single_audit_entry
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.response_decryption import decrypt_payload
@@ -41,10 +41,10 @@ def merged_payload(job_id: int, payload: bytes, changes: Fields) -> bytes:
             f"the payload of job {job_id} is not a JSON object, so there is nothing to merge "
             "into: choose other jobs, or give a whole `payload`",
         )
-    return marked(respelled(merged(payload, changes), payload), mark_of(payload))
+    return marked(respelled(merge_patch(payload, changes), payload), mark_of(payload))
 
 
-def merged(payload: bytes | Raw, changes: Fields) -> bytes:
+def merge_patch(payload: bytes | Raw, changes: Fields) -> bytes:
     """Merges `changes` into a JSON object and leaves the other fields byte for byte as they were. A
     value that is not an object is replaced by one.
 
@@ -59,7 +59,7 @@ def merged(payload: bytes | Raw, changes: Fields) -> bytes:
         if start == b"null":
             fields.pop(name, None)
         elif start.startswith(b"{"):
-            fields[name] = Raw(merged(fields.get(name, b""), _fields_of(change)))
+            fields[name] = Raw(merge_patch(fields.get(name, b""), _fields_of(change)))
         else:
             fields[name] = change
     return encode_json(fields)
@@ -71,7 +71,7 @@ async def replay_merged(
     """Replays dead letters with `changes` merged into each payload, and returns one result code per
     job. Raises ProblemError before any replay if a payload is not an object or gets too large."""
     by_payload: dict[bytes, list[int]] = {}
-    slices, grown = Slices(services.clock), 0
+    slices, added_bytes = Slices(services.clock), 0
     for job_id in job_ids:
         await slices.step()
         view = views.job(services.raft.state, job_id)
@@ -84,8 +84,8 @@ async def replay_merged(
         )
         if text and text not in by_payload:
             check_payload(text, services.settings)
-            grown += len(text) - len(view.payload if view is not None else b"")
-            if grown > GROWTH_BYTES_MAX:
+            added_bytes += len(text) - len(view.payload if view is not None else b"")
+            if added_bytes > GROWTH_BYTES_MAX:
                 message = (
                     f"the change is copied into each payload, which would add over "
                     f"{GROWTH_BYTES_MAX} bytes in all: replay fewer jobs at a time"
@@ -94,8 +94,8 @@ async def replay_merged(
         by_payload.setdefault(text, []).append(job_id)
     codes: dict[int, int] = {}
     parts = _parts(by_payload)
-    asked = len(job_ids) if sum(map(len, parts)) > 1 else 0
-    with one_entry(asked, services.raft.feature_level) as record_audit:
+    audited_count = len(job_ids) if sum(map(len, parts)) > 1 else 0
+    with single_audit_entry(audited_count, services.raft.feature_level) as record_audit:
         for part in parts:
             commands = [_with_payload(command, ids, text) for text, ids in part]
             results: list[PerJob] = []
@@ -104,8 +104,8 @@ async def replay_merged(
                 while SIGNER.get() and len(results) < len(commands):
                     results.append(await propose(services, commands[len(results)]))
                     record_audit(results[-1].codes)
-                left = commands[len(results) :]
-                results += await asyncio.gather(*(propose(services, each) for each in left))
+                remaining = commands[len(results) :]
+                results += await asyncio.gather(*(propose(services, each) for each in remaining))
             except (NotLeader, Overloaded, ProblemError):
                 if not codes and len(commands) == 1:
                     raise

@@ -2,8 +2,8 @@
 
 The cancellation is acknowledged at once. The job's locks, concurrency slots and worker resources
 stay taken, and it still counts as a run of its schedule, until the worker reports any outcome or is
-removed. The leader's `Detector` removes silent workers. A worker that only seems lost may continue
-alongside the next attempt, but fencing rejects its reports.
+removed. The leader's `FailureDetector` removes silent workers. A worker that only seems lost may
+continue alongside the next attempt, but fencing rejects its reports.
 """
 
 from __future__ import annotations
@@ -47,16 +47,16 @@ def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> Non
     tables.jobs.remove(job.id)
     job.state = lifecycle.CANCELLED
     letter = DeadJob(job, state.now_ms, "cancelled", reason)
-    tables.stopping.add(Stopping(letter, _workflow_of(tables, job.id), schedule_id))
+    tables.stopping.add(Stopping(letter, _cancelled_workflow_of(tables, job.id), schedule_id))
 
 
-def _workflow_of(tables: Tables, job_id: int) -> int:
+def _cancelled_workflow_of(tables: Tables, job_id: int) -> int:
     """Return the id of the job's workflow if the workflow is cancelled, or else 0. Such a workflow
     learns of the job's end at once, before the attempt has stopped."""
     for watcher in tables.watched.of(job_id) if tables.watched else ():
         if watcher.kind == WORKFLOWS:
-            flow = tables.workflows.by_id[watcher.id]
-            return flow.id if flow.cancelled is not None else 0
+            workflow = tables.workflows.by_id[watcher.id]
+            return workflow.id if workflow.cancelled is not None else 0
     return 0
 
 
@@ -81,7 +81,7 @@ def record_stopped(state: State, job_id: int, attempt: int, worker_id: int) -> N
 
 def release_stopping_jobs(state: State, worker_id: int) -> None:
     """Release the resources of all attempts that a removed worker was stopping."""
-    for job_id in sorted(state.tables.stopping.at_worker(worker_id)):
+    for job_id in sorted(state.tables.stopping.attempts_on_worker(worker_id)):
         _release_resources(state, state.tables.stopping.by_job[job_id])
 
 
@@ -89,7 +89,7 @@ def _release_resources(state: State, row: Stopping) -> None:
     tables, job = state.tables, row.letter.job
     end_run(state, job.id)
     tables.stopping.drop(row)
-    state.leave_worker(job)
+    state.release_worker(job)
     tables.count(job, lifecycle.RUNNING, -1)
     tables.job_keys.drop(job.id)
     tables.job_keys.freed.append(Subject("queue", job.spec_row.spec.queue))

@@ -16,7 +16,7 @@ from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
-from cluster.machine.jobs.keys.limit_key_table import ask_release
+from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.per_job_cost_totals import WASTED, charge_failed_attempt
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.limits import circuit_breakers
@@ -28,7 +28,7 @@ from cluster.machine.time.replicated_timers import EXPIRE
 
 ATTEMPTS_KEPT_MAX = 50
 LOG_CHARACTERS_KEPT_MAX = 65_536  # per job, over all attempts
-ENDED_AT_ONCE = 500  # attempts between yields
+ATTEMPTS_PER_YIELD = 500  # attempts between yields
 LOSSES_MAX = 20  # lost attempts that are excused, because the job itself may be crashing workers
 DEADLINE_TEXT = "total_timeout_seconds passed"
 CLEANED_UP_TEXT = (
@@ -45,11 +45,11 @@ DUE_NOW = lifecycle.transitions("due")
 @reduces(FailJobs)
 def fail_jobs(state: State, command: FailJobs, effects: Effects) -> Steps[Result]:
     refused: list[int] = []
-    for start in range(0, len(command.failures), ENDED_AT_ONCE):
+    for start in range(0, len(command.failures), ATTEMPTS_PER_YIELD):
         if start:
             yield
-        for failure in command.failures[start : start + ENDED_AT_ONCE]:
-            job = _held(state, failure.job_id, failure.attempt, command.worker_id, refused)
+        for failure in command.failures[start : start + ATTEMPTS_PER_YIELD]:
+            job = _running_job(state, failure.job_id, failure.attempt, command.worker_id, refused)
             if job is not None:
                 end_attempt(state, job, failure, effects)
     return Settled(refused) if refused else NONE_REFUSED
@@ -61,9 +61,9 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Ste
     retry."""
     refused: list[int] = []
     for count, failure in enumerate(command.failures, 1):
-        if count % ENDED_AT_ONCE == 0:
+        if count % ATTEMPTS_PER_YIELD == 0:
             yield
-        job = _held(state, failure.job_id, failure.attempt, command.worker_id, refused)
+        job = _running_job(state, failure.job_id, failure.attempt, command.worker_id, refused)
         if job is None:
             continue
         if not circuit_breakers.fail_by_outage(state, job):
@@ -75,7 +75,7 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Ste
     return Settled(refused) if refused else NONE_REFUSED
 
 
-def _held(
+def _running_job(
     state: State, job_id: int, attempt: int, worker_id: int, refused: list[int]
 ) -> Job | None:
     """Return the job if this attempt is running on this worker. Otherwise add it to `refused`."""
@@ -96,20 +96,23 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
     """Handle a failed attempt. The job is retried at the time that the leader chose. It becomes a
     dead letter if there is no such time or its deadline comes first. A job that was asked to stop
     is cancelled."""
-    goes_on = failure.outcome == "lost" and (
+    is_excused = failure.outcome == "lost" and (
         made_progress(state, job) or (not failure.error_type and state.level >= LEVEL_7)
     )
     extra = record_attempt(
         state, job, failure.outcome, failure.error_type, failure.error_message, failure.log
     )
-    if goes_on:
+    if is_excused:
         _end_without_failure(state, job, state.now_ms, effects)
         return
-    state.leave_worker(job)
+    state.release_worker(job)
     if extra.stop_by_ms:
-        _end_as_asked(state, job, failure.error_message, failure.log, effects)
+        _cancel_stopping_job(state, job, failure.error_message, failure.log, effects)
         return
-    if failure.error_type == "cancelled" and (reason := cancelled_for(state, job)) is not None:
+    if (
+        failure.error_type == "cancelled"
+        and (reason := cancellation_reason(state, job)) is not None
+    ):
         _end_cleaned_up(state, job, reason, failure.log, effects)
         return
     # A function that raised an error has already run its `finally` blocks.
@@ -132,7 +135,7 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
     _requeue(state, job, retry_at_ms, effects)
 
 
-def cancelled_for(state: State, job: Job) -> str | None:
+def cancellation_reason(state: State, job: Job) -> str | None:
     """Return the cancellation reason if the job's function is running its clean-up steps, or
     None."""
     row = state.tables.functions.find(job.id)
@@ -161,7 +164,7 @@ def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effe
     """End a job after its clean-up steps, with the outcome that it would have had without them."""
     record = state.tables.functions.by_job[job.id].cancellation()
     if record is None or not record.event_number:
-        _end_as_asked(state, job, reason or "cancelled", log, effects)
+        _cancel_stopping_job(state, job, reason or "cancelled", log, effects)
         return
     extra_of(job).deadline_ms = job.created_ms + record.event_number
     state.dead_letter(
@@ -172,9 +175,9 @@ def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effe
 def made_progress(state: State, job: Job) -> bool:
     """Return whether the attempt saved a new step or checkpoint. A lost worker then does not count
     as a failure, because a job that runs for hours may lose many workers."""
-    if state.tables.functions.was_moved_by(job.id, job.attempt):
+    if state.tables.functions.was_advanced_by(job.id, job.attempt):
         return True  # this terminates, because the number of steps is limited
-    return state.tables.checkpoints.was_moved_by(job.id, job.attempt) and may_be_lost_again(job)
+    return state.tables.checkpoints.was_advanced_by(job.id, job.attempt) and may_be_lost_again(job)
 
 
 def may_be_lost_again(job: Job) -> bool:
@@ -204,7 +207,7 @@ def suspend_attempt(state: State, job: Job, run_at_ms: int, effects: Effects) ->
     _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
 
 
-def due_now(state: State, job: Job, effects: Effects) -> None:
+def make_due_now(state: State, job: Job, effects: Effects) -> None:
     """Make a suspended or retrying job ready before its due time."""
     state.timers.release(job)
     extra = job.extra
@@ -219,20 +222,22 @@ def due_now(state: State, job: Job, effects: Effects) -> None:
 @reduces(PostponeJobs)
 def postpone_jobs(state: State, command: PostponeJobs, effects: Effects) -> Result:
     refused: list[int] = []
-    for each in command.jobs:
-        job = _held(state, each.job_id, each.attempt, command.worker_id, refused)
+    for postponement in command.jobs:
+        job = _running_job(
+            state, postponement.job_id, postponement.attempt, command.worker_id, refused
+        )
         if job is not None:
-            record_attempt(state, job, "postponed", "", each.reason, each.log)
-            _end_without_failure(state, job, max(each.run_at_ms, state.now_ms), effects)
+            record_attempt(state, job, "postponed", "", postponement.reason, postponement.log)
+            _end_without_failure(state, job, max(postponement.run_at_ms, state.now_ms), effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 
 def _requeued_row(state: State, job: Job, run_at_ms: int) -> Job:
     """Return a new row for a requeued job and restart its queue timeout, which is the distance
     between its old due time and expiry. Below level 5 a requeued job does not expire."""
-    job, extra = state.take_back(job), job.extra
+    job, extra = state.replace_with_copy(job), job.extra
     if job.id in state.tables.functions.by_job and state.level >= LEVEL_10:
-        ask_release(state.tables.job_keys, job.id, "")  # any release may resume it
+        pin_release(state.tables.job_keys, job.id, "")  # any release may resume it
     timeout_ms = extra.expires_at_ms - job.run_at_ms if extra is not None else 0
     job.run_at_ms = run_at_ms
     if extra is not None and timeout_ms > 0 and state.level >= LEVEL_5:
@@ -250,13 +255,15 @@ def is_stopping(job: Job) -> bool:
     return job.extra is not None and job.extra.stop_by_ms > 0
 
 
-def _end_as_asked(state: State, job: Job, message: str, log: str, effects: Effects) -> None:
+def _cancel_stopping_job(state: State, job: Job, message: str, log: str, effects: Effects) -> None:
     """Cancel a job that was asked to stop, whatever outcome its worker reported."""
     state.totals.cancelled += 1
     is_run = job.extra is not None and bool(job.extra.schedule_id)
     is_call = not is_run and bool(state.tables.callers.callers_of(job.id))
-    usual = "stopped, as asked" if is_call else "stopped for a newer occurrence of its schedule"
-    text = message or usual
+    default_message = (
+        "stopped, as asked" if is_call else "stopped for a newer occurrence of its schedule"
+    )
+    text = message or default_message
     finished = Finished(job, state.now_ms, None, "cancelled", text, log)
     state.finish(job, CANCEL[job.state], finished, effects)
 
@@ -301,15 +308,15 @@ def release_jobs(state: State, command: ReleaseJobs, effects: Effects) -> Steps[
     for count, (job_id, attempt) in enumerate(
         zip(command.job_ids, command.attempts, strict=True), 1
     ):
-        if count % ENDED_AT_ONCE == 0:
+        if count % ATTEMPTS_PER_YIELD == 0:
             yield
-        job = _held(state, job_id, attempt, command.worker_id, refused)
+        job = _running_job(state, job_id, attempt, command.worker_id, refused)
         if job is not None:
-            hand_back(state, job, effects)
+            release_attempt(state, job, effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 
-def hand_back(state: State, job: Job, effects: Effects) -> None:
+def release_attempt(state: State, job: Job, effects: Effects) -> None:
     """Release a running job back to its queue without counting a failure."""
     record_attempt(state, job, "released", "", "", "")
     _end_without_failure(state, job, state.now_ms, effects)
@@ -320,9 +327,9 @@ def _end_without_failure(
 ) -> None:
     """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
     its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
-    state.leave_worker(job)
+    state.release_worker(job)
     if is_stopping(job):
-        _end_as_asked(state, job, "", "", effects)
+        _cancel_stopping_job(state, job, "", "", effects)
         return
     if _is_past_deadline(job, latest_ms or run_at_ms):
         if not clean_up_after_deadline(state, job):

@@ -45,7 +45,7 @@ def as_json(output: bytes | None) -> bytes:
         return _encode(output.decode("utf-8", "replace"))
 
 
-def as_data(level: int, text: bytes) -> bytes:
+def escape_for_payload(level: int, text: bytes) -> bytes:
     """Escape an output, outcome or event for use in another job's payload, so that nothing in it
     is resolved as a secret or a placeholder. The state machine cannot read encrypted data, so it
     escapes the first colon of each envelope. That keeps the JSON value, and tells the node to quote

@@ -8,11 +8,11 @@ from cluster.machine.command_results import PerJob, Rejected, Result
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ExpireOfRelease
-from cluster.machine.jobs.create_cancel_expire import end_waiting
+from cluster.machine.jobs.create_cancel_expire import fail_pending_job
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import release_of
 
-ENDED_AT_ONCE = 500
+JOBS_PER_YIELD = 500
 
 
 @reduces(ExpireOfRelease)
@@ -20,15 +20,15 @@ def expire_of_release(state: State, command: ExpireOfRelease, effects: Effects) 
     """Fail the listed jobs, except those that are no longer ready or now require another
     release."""
     codes = list[int]()
-    for start in range(0, len(command.job_ids), ENDED_AT_ONCE):
+    for start in range(0, len(command.job_ids), JOBS_PER_YIELD):
         if start:
             yield
-        some = command.job_ids[start : start + ENDED_AT_ONCE]
-        for job_id, job in zip(some, state.own_all(some), strict=True):
-            asked = release_of(state.tables.job_keys.wants(job_id))
-            if job is None or job.state != lifecycle.READY or asked != command.release:
+        chunk = command.job_ids[start : start + JOBS_PER_YIELD]
+        for job_id, job in zip(chunk, state.mutable_jobs(chunk), strict=True):
+            required_release = release_of(state.tables.job_keys.wants(job_id))
+            if job is None or job.state != lifecycle.READY or required_release != command.release:
                 codes.append(int(Rejected.NOT_READY))
                 continue
-            end_waiting(state, job, "expired", command.message, effects)
+            fail_pending_job(state, job, "expired", command.message, effects)
             codes.append(0)
     return PerJob(codes)

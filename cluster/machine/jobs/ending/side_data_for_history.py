@@ -27,16 +27,16 @@ def with_needs(tables: Tables, finished: Finished) -> Finished:
 def take_notes(tables: Tables, finished: list[Finished], count: int) -> None:
     """Move the notes of the last `count` finished jobs from the table into their effects."""
     start = len(finished) - count
-    for at, each in enumerate(finished[start:], start):
-        if notes := tables.job_notes.take(each.job.id):
-            finished[at] = replace(each, notes=notes)
+    for index, entry in enumerate(finished[start:], start):
+        if notes := tables.job_notes.take(entry.job.id):
+            finished[index] = replace(entry, notes=notes)
 
 
 def needs_of(tables: Tables, job_id: int) -> Needs | KeyRow | None:
-    turn, row = tables.lock_queues.get(job_id), tables.job_keys.jobs.get(job_id)
-    if turn is None:
-        return row
-    return Needs(turn.locks, None if row is None else row.keys)
+    lock_row, key_row = tables.lock_queues.get(job_id), tables.job_keys.jobs.get(job_id)
+    if lock_row is None:
+        return key_row
+    return Needs(lock_row.locks, None if key_row is None else key_row.keys)
 
 
 def needs_lookup(tables: Tables) -> Callable[[int], Needs | KeyRow | None] | None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import (
     DeadColumns,
@@ -77,9 +77,9 @@ class StoppingJobs:
             self._by_key[key].remove(job.id)
             if not self._by_key[key]:
                 del self._by_key[key]
-        held = self._by_worker[job.worker_id]
-        del held[job.id]
-        if not held:
+        worker_jobs = self._by_worker[job.worker_id]
+        del worker_jobs[job.id]
+        if not worker_jobs:
             del self._by_worker[job.worker_id]
         if row.workflow_id:
             self._by_workflow[row.workflow_id] -= 1
@@ -90,17 +90,17 @@ class StoppingJobs:
         """Return the newest stopping job with this unique key and an id below `before`, or 0."""
         return max((i for i in self._by_key.get(key, ()) if i < before), default=0)
 
-    def at_worker(self, worker_id: int) -> dict[int, int]:
+    def attempts_on_worker(self, worker_id: int) -> dict[int, int]:
         """Return the attempts that this worker is stopping: `{job id: attempt}`."""
         ids = self._by_worker.get(worker_id, ())
         return {job_id: self.by_job[job_id].letter.job.attempt for job_id in ids}
 
-    def are_of(self, workflow_id: int) -> bool:
+    def has_workflow(self, workflow_id: int) -> bool:
         """Return whether any job of this cancelled workflow is still stopping."""
         return workflow_id in self._by_workflow
 
     def records(self) -> Iterator[StoppingColumns]:
-        for rows in lists_by_weight(self.by_job.values(), _weight):
+        for rows in chunks_by_weight(self.by_job.values(), _weight):
             letters = columns_of([row.letter for row in rows])
             workflow_ids = [row.workflow_id for row in rows]
             yield StoppingColumns(letters, workflow_ids, [row.schedule_id for row in rows])
@@ -125,7 +125,7 @@ class StoppingJobs:
             job.spec_row.jobs += 1
             tables.count(job, lifecycle.RUNNING, +1)
             if (keys := tables.job_keys.jobs.get(job_id)) is not None:
-                tables.job_keys.begin(keys, job.worker_id)
+                tables.job_keys.begin_attempt(keys, job.worker_id)
             if row.schedule_id:
                 tables.add_run(row.schedule_id, job_id)
 
@@ -136,11 +136,11 @@ class StoppingJobs:
 
     def check(self) -> None:
         jobs = [row.letter.job for row in self.by_job.values()]
-        at = {(worker_id, i) for worker_id, ids in self._by_worker.items() for i in ids}
-        assert at == {(job.worker_id, job.id) for job in jobs}, "wrong index by worker"
+        indexed = {(worker_id, i) for worker_id, ids in self._by_worker.items() for i in ids}
+        assert indexed == {(job.worker_id, job.id) for job in jobs}, "wrong index by worker"
         assert all(job.state == lifecycle.CANCELLED for job in jobs), "a job is not cancelled"
-        flows = Counter(row.workflow_id for row in self.by_job.values() if row.workflow_id)
-        assert flows == self._by_workflow, "the index by workflow is wrong"
+        by_workflow = Counter(row.workflow_id for row in self.by_job.values() if row.workflow_id)
+        assert by_workflow == self._by_workflow, "the index by workflow is wrong"
 
 
 def _weight(rows: Sequence[Stopping]) -> int:

@@ -18,13 +18,13 @@ from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import release_stopping_jobs
 from cluster.machine.jobs.ending.failed_attempts import (
-    ENDED_AT_ONCE,
+    ATTEMPTS_PER_YIELD,
     end_attempt,
-    hand_back,
     made_progress,
     may_be_lost_again,
+    release_attempt,
 )
-from cluster.machine.jobs.per_job_cost_totals import record_slotless_time, slots_shared
+from cluster.machine.jobs.per_job_cost_totals import estimate_slotless_ms, record_slotless_time
 from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -40,12 +40,12 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Step
     if worker is None:
         return Rejected.UNKNOWN_WORKER
     state.tables.workers.drop(worker)
-    remembered_pools.remember(state, worker.spec)
+    remembered_pools.remember_pool(state, worker.spec)
     departed = effects.workers_departed = effects.workers_departed or []
     departed.append(Departure(worker.spec, worker.registered_ms, command.lost))
-    slotless_ms = slots_shared(state, worker)
+    slotless_ms = estimate_slotless_ms(state, worker)
     for count, job_id in enumerate(sorted(worker.running), 1):
-        if count % ENDED_AT_ONCE == 0:
+        if count % ATTEMPTS_PER_YIELD == 0:
             yield
         job = state.tables.jobs.row(job_id)
         if job is None:
@@ -57,7 +57,7 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Step
                 state, job, loss(state, job, command.reason, is_shared=command.is_shared), effects
             )
         else:
-            hand_back(state, job, effects)
+            release_attempt(state, job, effects)
     release_stopping_jobs(state, worker.id)
     state.tables.workers.rates.pop(worker.id, None)
     state.totals.lost_workers += command.lost
@@ -79,7 +79,7 @@ def is_suspect(job: Job) -> bool:
     return len([*islice(_losses(job), 2)]) == 2
 
 
-def lasted_ms(job: Job) -> int:
+def longest_lost_attempt_ms(job: Job) -> int:
     """Return the longest duration among the job's recent attempts that lost their worker, measured
     until the loss was detected."""
     return max((loss.ended_ms - loss.started_ms for loss in _losses(job)), default=0)
@@ -90,16 +90,17 @@ def lost_workers(job: Job) -> set[int]:
     return {loss.worker_id for loss in _losses(job)}
 
 
-def could_explain(job: Job, at_ms: int) -> bool:
+def could_have_crashed_worker(job: Job, at_ms: int) -> bool:
     """Return whether a running job could have crashed its worker at this time. A job that has lost
     two workers in a row is ruled out once it has run longer than all those attempts."""
-    return not is_suspect(job) or at_ms - job.started_ms < lasted_ms(job)
+    return not is_suspect(job) or at_ms - job.started_ms < longest_lost_attempt_ms(job)
 
 
 def _losses(job: Job, *, is_own: bool = False) -> Iterator[Attempt]:
     """Yield the job's latest consecutive lost attempts, newest first. Released attempts are
-    skipped, and with `is_own` so are losses that may have another cause. An attempt that saved a
-    step or suspended its function ends the sequence, because it shows that the job is harmless."""
+    skipped, and with `is_visible_to_caller` so are losses that may have another cause. An attempt
+    that saved a step or suspended its function ends the sequence, because it shows that the job is
+    harmless."""
     number = job.attempt if job.state != lifecycle.RUNNING else job.attempt - 1
     for attempt in reversed((job.extra.attempts if job.extra is not None else None) or ()):
         is_lost = attempt.outcome == "lost" and attempt.error_type != INTERRUPTED
@@ -120,19 +121,19 @@ def loss(
     marked by an empty `error_type`, unless the job has no retries at all.
     """
     max_retries, error_type = job.spec_row.spec.max_retries, "worker_lost"
-    final = job.failures >= max_retries
+    is_final = job.failures >= max_retries
     message = f"worker w{job.worker_id} was lost: {reason}"
     if made_progress(state, job):
-        final = False
-        if state.tables.functions.was_moved_by(job.id, job.attempt):
+        is_final = False
+        if state.tables.functions.was_advanced_by(job.id, job.attempt):
             error_type = INTERRUPTED
     elif is_shared:
         message += "; that need not be the doing of this job"
         if state.level >= LEVEL_7 and max_retries and may_be_lost_again(job):
-            final, error_type = False, ""
+            is_final, error_type = False, ""
     elif state.level >= LEVEL_5 and was_lost_before(job):
         # from LEVEL_9 on it runs alone instead: see `Quarantine`
-        final = final or state.level < LEVEL_9
+        is_final = is_final or state.level < LEVEL_9
         message += "; so was the one before it, so this job may be what takes workers down"
-    retry_at_ms = 0 if final else max(state.now_ms, 1)
+    retry_at_ms = 0 if is_final else max(state.now_ms, 1)
     return JobFailure(job.id, job.attempt, error_type, message, retry_at_ms, log, "lost")

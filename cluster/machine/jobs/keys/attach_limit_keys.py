@@ -14,19 +14,19 @@ from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyJobs, KeyRo
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.state import State
 
-SETS_AT_ONCE = 500  # key sets between yields, each with up to KEYS_MAX keys
+SETS_PER_YIELD = 500  # key sets between yields, each with up to KEYS_MAX keys
 
 
 @reduces(KeyJobs)
 def key_jobs(state: State, command: KeyJobs, effects: Effects) -> Steps[Result]:
     table = state.tables.job_keys
     rows: list[KeyRow] = []
-    for start in range(0, len(command.sets), SETS_AT_ONCE):
+    for start in range(0, len(command.sets), SETS_PER_YIELD):
         if start:
             yield
-        rows += map(table.row_of, command.sets[start : start + SETS_AT_ONCE])
-    given = [rows[place - 1] if place else None for place in command.places]
-    yield from _attach(state, given, effects)
+        rows += map(table.row_of, command.sets[start : start + SETS_PER_YIELD])
+    job_rows = [rows[set_number - 1] if set_number else None for set_number in command.places]
+    yield from _attach(state, job_rows, effects)
     table.forget_unused(rows)
     return DONE
 
@@ -34,11 +34,11 @@ def key_jobs(state: State, command: KeyJobs, effects: Effects) -> Steps[Result]:
 @reduces(KeyColumns)
 def key_columns(state: State, command: KeyColumns, effects: Effects) -> Steps[Result]:
     rows: list[KeyRow] = []
-    for start in range(0, len(command.values[0]), SETS_AT_ONCE):
+    for start in range(0, len(command.values[0]), SETS_PER_YIELD):
         if start:
             yield
-        some = [column[start : start + SETS_AT_ONCE] for column in command.values]
-        rows += state.tables.job_keys.rows_of(command.names, some)
+        chunk = [column[start : start + SETS_PER_YIELD] for column in command.values]
+        rows += state.tables.job_keys.rows_of(command.names, chunk)
     if not (yield from _attach(state, rows, effects)):
         state.tables.job_keys.forget_unused(rows)
     return DONE
@@ -51,17 +51,17 @@ def _attach(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> St
     if submitted is None or submitted.replayed:
         return False
     end = submitted.first + submitted.count
-    new = range(submitted.first, end)
+    new_ids = range(submitted.first, end)
     if state.tables.lock_queues.by_job:
-        state.lanes_changed = new
-    if submitted.ids is None and len(rows) == len(new) and state.tables.jobs.holds_all(new):
-        given = [row for row in rows if row is not None]
-        if len(given) == len(rows) and table.jobs.keys().isdisjoint(new):
-            table.attach_all(new, given)
+        state.lanes_changed = new_ids
+    if submitted.ids is None and len(rows) == len(new_ids) and state.tables.jobs.holds_all(new_ids):
+        present_rows = [row for row in rows if row is not None]
+        if len(present_rows) == len(rows) and table.jobs.keys().isdisjoint(new_ids):
+            table.attach_all(new_ids, present_rows)
             return True
-    over: dict[int, KeySet] = {}
-    for count, (job_id, row) in enumerate(zip(submitted.ids or new, rows, strict=False), 1):
-        if not count % SETS_AT_ONCE:
+    finished_keys: dict[int, KeySet] = {}
+    for count, (job_id, row) in enumerate(zip(submitted.ids or new_ids, rows, strict=False), 1):
+        if not count % SETS_PER_YIELD:
             yield
         if row is None or not submitted.first <= job_id < end:
             continue
@@ -69,16 +69,16 @@ def _attach(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> St
             table.drop(job_id)  # a unique key may be submitted twice in a batch
             table.put(job_id, row.keys)
         else:
-            over[job_id] = row.keys
-    if over:
-        _attach_to_finished(over, effects)
+            finished_keys[job_id] = row.keys
+    if finished_keys:
+        _attach_to_finished(finished_keys, effects)
     return False
 
 
-def _attach_to_finished(over: dict[int, KeySet], effects: Effects) -> None:
+def _attach_to_finished(finished_keys: dict[int, KeySet], effects: Effects) -> None:
     """Add keys to the `Finished` effects of jobs that were skipped as soon as they were
     submitted."""
-    for at, each in enumerate(effects.jobs_finished):
-        if (keys := over.get(each.job.id)) is not None:
-            locks = each.needs.locks if isinstance(each.needs, Needs) else ()
-            effects.jobs_finished[at] = replace(each, needs=Needs(locks, keys))
+    for index, finished in enumerate(effects.jobs_finished):
+        if (keys := finished_keys.get(finished.job.id)) is not None:
+            locks = finished.needs.locks if isinstance(finished.needs, Needs) else ()
+            effects.jobs_finished[index] = replace(finished, needs=Needs(locks, keys))

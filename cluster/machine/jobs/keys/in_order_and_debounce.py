@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_group, extra_of
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, next_before
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, next_predecessor
 from cluster.machine.jobs.links.tables import Dependents
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_AFTER,
@@ -35,26 +35,30 @@ if TYPE_CHECKING:
 WAKE = lifecycle.transitions("due")
 
 
-def submit_following(
+def submit_in_order(
     state: State, group: JobGroup, key: str, payload: bytes, effects: Effects
 ) -> int:
     """Submit a job behind the current holder of the key, or debounce it into the waiting job.
     Returns the job's id. A cancelled predecessor is awaited until its attempt has stopped."""
-    held = state.tables.uniques.get(key)
-    live = state.tables.jobs.get(held.job_id) if held is not None else None
+    unique_record = state.tables.uniques.get(key)
+    holder = state.tables.jobs.get(unique_record.job_id) if unique_record is not None else None
     is_strict = group.on_conflict == ON_CONFLICT_IN_STRICT_ORDER
-    if group.on_conflict == ON_CONFLICT_AFTER and live is not None and _is_unstarted(state, live):
-        own = state.mutable_job(live.id)
-        assert own is not None
-        own.payload = payload
-        _defer(state, own, group, effects)
-        return own.id
-    last = live.id if live is not None else 0
-    before = next_before(state, key, state.next_job_id, last, is_strict=is_strict)
-    return _create(state, group, key, payload, before, is_strict, effects)
+    if (
+        group.on_conflict == ON_CONFLICT_AFTER
+        and holder is not None
+        and _is_unstarted(state, holder)
+    ):
+        job = state.mutable_job(holder.id)
+        assert job is not None
+        job.payload = payload
+        _defer(state, job, group, effects)
+        return job.id
+    holder_id = holder.id if holder is not None else 0
+    predecessor_id = next_predecessor(state, key, state.next_job_id, holder_id, is_strict=is_strict)
+    return _create(state, group, key, payload, predecessor_id, is_strict, effects)
 
 
-def take_place(
+def replace_waiting_job(
     state: State, group: JobGroup, key: str, payload: bytes, old_id: int, effects: Effects
 ) -> int:
     """Create a job that replaces the waiting job `old_id` in the order of their unique key, so that
@@ -78,30 +82,36 @@ def _create(
     group: JobGroup,
     key: str,
     payload: bytes,
-    before: int,
+    predecessor_id: int,
     is_strict: bool,
     effects: Effects,
 ) -> int:
     due_ms, expires_at_ms = group.run_at_ms, group.expires_at_ms
-    wait_ms = _wait_ms(state, group) if before else 0
-    if before:
-        due_ms, expires_at_ms = lifecycle.FOR_JOBS_MS, 0 if wait_ms else expires_at_ms
-    one = JobGroup(group.spec, [payload], due_ms, expires_at_ms, group.deadline_ms)
-    (job_id,) = create_group(state, one, effects)
+    queue_timeout_ms = _queue_timeout_ms(state, group) if predecessor_id else 0
+    if predecessor_id:
+        due_ms, expires_at_ms = lifecycle.BLOCKED_DUE_MS, 0 if queue_timeout_ms else expires_at_ms
+    single_job = JobGroup(group.spec, [payload], due_ms, expires_at_ms, group.deadline_ms)
+    (job_id,) = create_group(state, single_job, effects)
     job = state.mutable_job(job_id)
     assert job is not None
     extra_of(job).unique_key = key
     hold_unique(state, key, job_id)
-    if before:
+    if predecessor_id:
         state.tables.dependents.put(
             Dependents(
-                job_id, 1, (before,), group.run_at_ms, wait_ms, in_order=True, is_strict=is_strict
+                job_id,
+                1,
+                (predecessor_id,),
+                group.run_at_ms,
+                queue_timeout_ms,
+                in_order=True,
+                is_strict=is_strict,
             )
         )
     return job_id
 
 
-def _wait_ms(state: State, group: JobGroup) -> int:
+def _queue_timeout_ms(state: State, group: JobGroup) -> int:
     """Return the job's queue timeout, or 0 if it has no expiry or an absolute one."""
     if not group.expires_at_ms or is_user_chosen(group.expires_at_ms):
         return 0
@@ -112,19 +122,21 @@ def _defer(state: State, job: Job, group: JobGroup, effects: Effects) -> None:
     """Defer a debounced job to the new due time, at most `deferred_ms` after its first
     submission."""
     due_ms = group.run_at_ms
-    if due_ms == lifecycle.FOR_JOBS_MS:
+    if due_ms == lifecycle.BLOCKED_DUE_MS:
         return  # a job that needs locks keeps the time of its first submission
     if group.deferred_ms:
         due_ms = min(due_ms, job.created_ms + group.deferred_ms)
     dependents = state.tables.dependents
-    waits = dependents.of(job.id)
-    if waits is not None and waits.count > 1:
+    dependency_row = dependents.of(job.id)
+    if dependency_row is not None and dependency_row.count > 1:
         return  # jobs that were submitted together keep their shared time
-    wait_ms = _wait_ms(state, group) if waits is not None else 0
-    _reset_time_limits(state, job, 0 if wait_ms else group.expires_at_ms, group.deadline_ms)
-    if waits is not None:
-        dependents.put(replace(waits, run_at_ms=due_ms, queue_timeout_ms=wait_ms))
-    elif job.state == lifecycle.SCHEDULED and job.run_at_ms != lifecycle.FOR_JOBS_MS:
+    queue_timeout_ms = _queue_timeout_ms(state, group) if dependency_row is not None else 0
+    _reset_time_limits(
+        state, job, 0 if queue_timeout_ms else group.expires_at_ms, group.deadline_ms
+    )
+    if dependency_row is not None:
+        dependents.put(replace(dependency_row, run_at_ms=due_ms, queue_timeout_ms=queue_timeout_ms))
+    elif job.state == lifecycle.SCHEDULED and job.run_at_ms != lifecycle.BLOCKED_DUE_MS:
         state.timers.release(job)  # it is not in a lock wait queue
         job.run_at_ms = max(due_ms, state.now_ms)
         if due_ms > state.now_ms:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.column_validation import same_length
+from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.limits.table import Kind, Name, Subject
 from cluster.machine.workers.job_requirements import (
     ResourceReservations,
@@ -64,10 +64,10 @@ class KeySet(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
 At = KeySet | tuple[str, ...]
 
 
-Asks = tuple[tuple[Subject, int], ...]  # the subjects that count a job, each with its cost
+SubjectCosts = tuple[tuple[Subject, int], ...]  # the subjects that count a job, each with its cost
 
 
-def asks_of(keys: Iterable[JobKey]) -> Asks:
+def subject_costs(keys: Iterable[JobKey]) -> SubjectCosts:
     return tuple([(key.subject, key.cost) for key in keys])
 
 
@@ -94,8 +94,8 @@ class KeyColumns(Struct, array_like=True, frozen=True, gc=False, tag=57):
     values: list[list[Name]]
 
     def __post_init__(self) -> None:
-        same_length(self.names, self.values)
-        same_length(*self.values)
+        check_same_length(self.names, self.values)
+        check_same_length(*self.values)
 
 
 KeyCommand = KeyJobs | KeyColumns
@@ -143,7 +143,7 @@ class KeyUsage(Struct, gc=False, eq=False):
         return KeySet((JobKey(self.name, self.value),))
 
     @property
-    def asks(self) -> Asks:
+    def asks(self) -> SubjectCosts:
         return ((self.subject, 1),)
 
 
@@ -163,18 +163,18 @@ class SetRow(Struct, gc=False, eq=False):
         at = self.at
         if isinstance(at, KeySet):
             return at
-        return KeySet(tuple([JobKey(place.name, place.value) for place in self.places]))
+        return KeySet(tuple([JobKey(usage.name, usage.value) for usage in self.places]))
 
     @property
-    def asks(self) -> Asks:
-        return asks_of(self.keys.keys)
+    def asks(self) -> SubjectCosts:
+        return subject_costs(self.keys.keys)
 
 
 # A job's entry in the table. Most jobs have one plain key, and point to its `KeyUsage` directly.
 KeyRow = KeyUsage | SetRow
 
 
-class Values(dict[str, KeyUsage]):
+class UsageByValue(dict[str, KeyUsage]):
     """The `KeyUsage` of each value of one key, created on demand."""
 
     def __init__(self, name: str) -> None:
@@ -182,8 +182,8 @@ class Values(dict[str, KeyUsage]):
         self.name = name
 
     def __missing__(self, value: str) -> KeyUsage:
-        place = self[value] = KeyUsage(self.name, value)
-        return place
+        usage = self[value] = KeyUsage(self.name, value)
+        return usage
 
     def all_of(self, values: Sequence[str]) -> list[KeyRow]:
         """Return the `KeyUsage` of each value, creating the missing ones."""
@@ -202,8 +202,8 @@ class JobKeys:
         self.jobs: dict[int, KeyRow] = {}
         self.freed: list[KeyUsage | Subject] = []  # within a batch: what has capacity again
         self.reservations = ResourceReservations()  # reserved worker resources
-        self.placed = 0  # the number of key sets with worker requirements
-        self._values: dict[str, Values] = {}
+        self.sets_with_requirements = 0  # the number of key sets with worker requirements
+        self._values: dict[str, UsageByValue] = {}
         self._sets: dict[At, SetRow] = {}
 
     def __len__(self) -> int:
@@ -220,18 +220,18 @@ class JobKeys:
         row = self.jobs.get(job_id)
         return row.keys.keys if row is not None else ()
 
-    def asks(self, job_id: int) -> Asks:
+    def asks(self, job_id: int) -> SubjectCosts:
         row = self.jobs.get(job_id)
         return row.asks if row is not None else ()
 
     def wants(self, job_id: int) -> Wants | None:
-        row = self.jobs.get(job_id) if self.placed else None
+        row = self.jobs.get(job_id) if self.sets_with_requirements else None
         return row.wants if row is not None else None
 
     def runs(self, subject: Subject) -> int:
         """Return the number of running jobs with this key value."""
-        place = self.usage_of(subject)
-        return place.running if place is not None else 0
+        usage = self.usage_of(subject)
+        return usage.running if usage is not None else 0
 
     def usage_of(self, subject: Subject) -> KeyUsage | None:
         values = self._values.get(subject.name) if subject.kind == "key" else None
@@ -243,20 +243,20 @@ class JobKeys:
     @property
     def running(self) -> dict[Subject, int]:
         """How many jobs run, by name and value of a key."""
-        return {place.subject: place.running for place in self._all_usages() if place.running}
+        return {usage.subject: usage.running for usage in self._all_usages() if usage.running}
 
-    def _values_of(self, name: str) -> Values:
+    def _values_of(self, name: str) -> UsageByValue:
         values = self._values.get(name)
         if values is None:
-            values = self._values[name] = Values(name)
+            values = self._values[name] = UsageByValue(name)
         return values
 
     def row_of(self, keys: KeySet) -> KeyRow:
         """Return the shared row for these keys. If no job gets it, call `forget_unused`."""
-        at = keys.at
-        if not isinstance(at, KeySet) and len(at) == ONE_KEY:
-            return self._values_of(at[0])[at[1]]
-        return self._sets.get(at) or self._new(at)
+        lookup_key = keys.at
+        if not isinstance(lookup_key, KeySet) and len(lookup_key) == ONE_KEY:
+            return self._values_of(lookup_key[0])[lookup_key[1]]
+        return self._sets.get(lookup_key) or self._new_set_row(lookup_key)
 
     def rows_of(self, names: Sequence[str], columns: Sequence[Sequence[str]]) -> list[KeyRow]:
         """Return one shared row per job for plain keys, given one column of values per name."""
@@ -265,18 +265,23 @@ class JobKeys:
         if len(names) == 1:
             return self._values_of(names[0]).all_of(columns[0])
         pairs = chain.from_iterable(zip(map(repeat, names), columns, strict=True))
-        return [self._sets.get(at) or self._new(at) for at in zip(*pairs, strict=False)]
+        return [
+            self._sets.get(lookup_key) or self._new_set_row(lookup_key)
+            for lookup_key in zip(*pairs, strict=False)
+        ]
 
-    def _new(self, at: At) -> SetRow:
-        if isinstance(at, KeySet):
-            named, wants = [(key.name, key.value) for key in at.keys], at.wants
+    def _new_set_row(self, lookup_key: At) -> SetRow:
+        if isinstance(lookup_key, KeySet):
+            pairs, wants = [(key.name, key.value) for key in lookup_key.keys], lookup_key.wants
         else:
-            named, wants = list(zip(at[::2], at[1::2], strict=True)), None
-        row = SetRow(at, wants, tuple([self._values_of(name)[value] for name, value in named]))
-        for place in row.places:
-            place.sets += 1
-        self._sets[at] = row
-        self.placed += wants is not None
+            pairs, wants = list(zip(lookup_key[::2], lookup_key[1::2], strict=True)), None
+        row = SetRow(
+            lookup_key, wants, tuple([self._values_of(name)[value] for name, value in pairs])
+        )
+        for usage in row.places:
+            usage.sets += 1
+        self._sets[lookup_key] = row
+        self.sets_with_requirements += wants is not None
         return row
 
     def put(self, job_id: int, keys: KeySet) -> None:
@@ -290,7 +295,7 @@ class JobKeys:
         """Replace a job's keys. A running job stays counted under the keys that remain the same."""
         old = self.jobs[job_id]
         self.put(job_id, keys)
-        self._leave(old)
+        self._release_row(old)
 
     def attach_all(self, job_ids: range, rows: Sequence[KeyRow]) -> None:
         """Attach rows to many jobs that have no keys yet."""
@@ -301,17 +306,17 @@ class JobKeys:
     def forget_unused(self, rows: Iterable[KeyRow]) -> None:
         """Remove those of these rows that no job uses."""
         for row in [row for row in rows if not row.jobs]:
-            known = (
+            stored = (
                 self._sets.get(row.at) if isinstance(row, SetRow) else self.usage_of(row.subject)
             )
-            if known is row:
+            if stored is row:
                 self._forget(row)
 
     def drop(self, job_id: int) -> None:
         """Remove a job's keys."""
         row = self.jobs.pop(job_id, None)
         if row is not None:
-            self._leave(row)
+            self._release_row(row)
 
     def take(self, job_ids: range) -> Sequence[KeyRow | None]:
         """Remove the keys of these jobs and return their rows, or an empty sequence if none had
@@ -320,10 +325,10 @@ class JobKeys:
             return ()
         rows = [*map(self.jobs.pop, job_ids, repeat(None))]
         for row in filter(None, rows):
-            self._leave(row)
+            self._release_row(row)
         return rows
 
-    def _leave(self, row: KeyRow) -> None:
+    def _release_row(self, row: KeyRow) -> None:
         row.jobs -= 1
         if not row.jobs:
             self._forget(row)
@@ -332,27 +337,27 @@ class JobKeys:
         """Remove a row that no job uses, with any key values that become unused."""
         if isinstance(row, KeyUsage):
             if not row.sets:
-                self._lose(row)
+                self._drop_usage(row)
             return
         del self._sets[row.at]
-        self.placed -= row.wants is not None
-        for place in row.places:
-            place.sets -= 1
-            if not (place.jobs or place.sets):
-                self._lose(place)
+        self.sets_with_requirements -= row.wants is not None
+        for usage in row.places:
+            usage.sets -= 1
+            if not (usage.jobs or usage.sets):
+                self._drop_usage(usage)
 
-    def _lose(self, place: KeyUsage) -> None:
-        values = self._values[place.name]
-        del values[place.value]
+    def _drop_usage(self, usage: KeyUsage) -> None:
+        values = self._values[usage.name]
+        del values[usage.value]
         if not values:
-            del self._values[place.name]
+            del self._values[usage.name]
 
-    def begin(self, row: KeyRow, worker_id: int) -> None:
+    def begin_attempt(self, row: KeyRow, worker_id: int) -> None:
         """Count a starting attempt under its keys, and reserve its worker resources."""
         if row.wants is not None:
             self.reservations.reserve(worker_id, row.wants, +1)
-        for place in row.places:
-            place.running += 1
+        for usage in row.places:
+            usage.running += 1
 
     def end(self, job_id: int, worker_id: int) -> None:
         """Lower the running counts of a job's keys when its attempt ends, and free its worker
@@ -362,8 +367,8 @@ class JobKeys:
             return
         if row.wants is not None:
             self.reservations.reserve(worker_id, row.wants, -1)
-        for place in row.places:
-            place.running -= 1
+        for usage in row.places:
+            usage.running -= 1
         self.freed += row.places
 
     def complete(self, jobs: Iterable[Job]) -> None:
@@ -380,8 +385,8 @@ class JobKeys:
             else:
                 if row.wants is not None:
                     self.reservations.reserve(job.worker_id, row.wants, -1)
-                for place in row.places:
-                    place.running -= 1
+                for usage in row.places:
+                    usage.running -= 1
                 freed += row.places
             row.jobs -= 1
             if not row.jobs:
@@ -393,17 +398,17 @@ class JobKeys:
             for worker in tables.workers.values():
                 for job_id in worker.running:
                     if (row := self.jobs.get(job_id)) is not None:
-                        self.begin(row, worker.id)
+                        self.begin_attempt(row, worker.id)
 
     def recount_running(self, tables: Tables) -> None:
         """Recompute the running counts, which may be wrong. Resource reservations are left
         unchanged."""
-        for place in self._all_usages():
-            place.running = 0
+        for usage in self._all_usages():
+            usage.running = 0
         running = chain.from_iterable(worker.running for worker in tables.workers.values())
         for row in filter(None, map(self.jobs.get, running)):
-            for place in row.places:
-                place.running += 1
+            for usage in row.places:
+                usage.running += 1
 
     def set_back(self, shift: Shift) -> None:
         """Do nothing, because keys have no timestamps."""
@@ -412,23 +417,27 @@ class JobKeys:
         rows: list[KeyRow] = [*self._sets.values(), *self._all_usages()]
         assert sum(row.jobs for row in rows) == len(self.jobs), "the job counts of keys are wrong"
         assert all(row.jobs for row in self._sets.values()), "an unused key set remains"
-        assert all(at == row.keys.at for at, row in self._sets.items()), "a key set is misfiled"
-        placed = sum(row.wants is not None for row in self._sets.values())
-        assert placed == self.placed, "the count of sets with requirements is wrong"
+        assert all(lookup_key == row.keys.at for lookup_key, row in self._sets.items()), (
+            "a key set is misfiled"
+        )
+        with_requirements = sum(row.wants is not None for row in self._sets.values())
+        assert with_requirements == self.sets_with_requirements, (
+            "the count of sets with requirements is wrong"
+        )
         assert all(self._values.values()), "names without values"
         assert all(p.jobs or p.sets for p in self._all_usages()), "an unused key value remains"
-        sets = Counter(place.subject for row in self._sets.values() for place in row.places)
+        sets = Counter(usage.subject for row in self._sets.values() for usage in row.places)
         assert sets == {p.subject: p.sets for p in self._all_usages() if p.sets}, "places"
-        assert all(place.running >= 0 for place in self._all_usages()), "negative running count"
+        assert all(usage.running >= 0 for usage in self._all_usages()), "negative running count"
 
 
 # -- app release pinning ---------------------------------------------------------------------------
 # Pins a job to a release of the user's code, which is stored as a required worker label.
 
 
-def ask_release(table: JobKeys, job_id: int, release: str) -> None:
+def pin_release(table: JobKeys, job_id: int, release: str) -> None:
     """Make a job that is not running require workers of this release. "" allows any release."""
-    if not (release or table.placed):
+    if not (release or table.sets_with_requirements):
         return
     wants = table.wants(job_id)
     if release_of(wants) == release:

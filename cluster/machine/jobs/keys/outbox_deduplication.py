@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import Shift
 
-COUNTED = "\x1e"  # the prefix of numbered request keys, which no other key has
+NUMBERED_PREFIX = "\x1e"  # the prefix of numbered request keys, which no other key has
 RELAYS_MAX = 10_000  # per tenant; the least recently active relay is evicted
 
 
@@ -37,8 +37,8 @@ class Relay(Struct, array_like=True, frozen=True, gc=False):
     ids: list[int] | None = None
 
 
-def counted_key(name: str, number: int) -> str:
-    return f"{COUNTED}{name}.{number}"
+def numbered_key(name: str, number: int) -> str:
+    return f"{NUMBERED_PREFIX}{name}.{number}"
 
 
 class Relays:
@@ -70,10 +70,10 @@ class Relays:
     def drop_tenant(self, tenant: str) -> None:
         self._rows.pop(tenant, None)
 
-    def answer(self, key: str) -> Submitted | Rejected | None:
+    def stored_result(self, key: str) -> Submitted | Rejected | None:
         """Return the stored result for a repeated batch, None for a new one, or KEY_MISMATCH for an
         older one."""
-        name, _, number = key.removeprefix(COUNTED).rpartition(".")
+        name, _, number = key.removeprefix(NUMBERED_PREFIX).rpartition(".")
         row = self._rows.get(_tenant_of(name), {}).get(name)
         if row is None or row.number < int(number):
             return None
@@ -82,7 +82,7 @@ class Relays:
         return Submitted(row.first, row.count, row.ids, replayed=True)
 
     def remember(self, key: str, result: Submitted) -> None:
-        name, _, number = key.removeprefix(COUNTED).rpartition(".")
+        name, _, number = key.removeprefix(NUMBERED_PREFIX).rpartition(".")
         self.put(Relay(name, int(number), result.first, result.count, result.ids))
 
     def set_back(self, shift: Shift) -> None:

@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 
-def loses_places(state: State, job_id: int) -> bool:
+def would_free_slot(state: State, job_id: int) -> bool:
     """Return whether a cost correction would wrongly free the job's concurrency slot. Below level
     LEVEL_7 that happens to the only job of a key value. A node that loads a snapshot would
     count the slot again and diverge."""
     tables, row = state.tables, state.tables.job_keys.jobs.get(job_id)
     if state.level >= LEVEL_7 or row is None or row.jobs > 1:
         return False
-    alone = [place.subject for place in row.places if place.jobs + place.sets == 1]
-    limits = map(tables.limits.of_key, alone)
+    sole_subjects = [usage.subject for usage in row.places if usage.jobs + usage.sets == 1]
+    limits = map(tables.limits.of_key, sole_subjects)
     return any(limit is not None and limit.concurrency for limit in limits)
 
 

@@ -4,7 +4,7 @@ An idempotency key stores the result of one submission. A unique key identifies 
 outlives it by its TTL. Both are replicated, so they survive a failover.
 
 A cache key is a unique key that outlives its job only if the job has completed. Its stored form
-ends with `CACHED`, which the API writes from level 12 on.
+ends with `CACHE_KEY_SUFFIX`, which the API writes from level 12 on.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.command_results import Rejected, Submitted
-from cluster.machine.jobs.keys.outbox_deduplication import COUNTED, Relays
+from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, Relays
 
 if TYPE_CHECKING:
     from cluster.machine.commands import SubmitJobs
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 REQUEST, UNIQUE = "r:", "u:"
-CACHED = "\n\ncache"  # Neither a key nor a task name can contain a newline.
+CACHE_KEY_SUFFIX = "\n\ncache"  # Neither a key nor a task name can contain a newline.
 
 
 class KeyRecord(Struct, gc=False):
@@ -52,8 +52,8 @@ class UniqueRecord(Struct, gc=False):
 def find_request(state: State, command: SubmitJobs) -> Submitted | Rejected | None:
     """Return the earlier result for this idempotency key, a refusal if the request differs, or
     None."""
-    if _is_counted(state, command):
-        return state.tables[Relays].answer(command.request_key)
+    if _has_numbered_key(state, command):
+        return state.tables[Relays].stored_result(command.request_key)
     record = state.tables.requests.get(command.request_key)
     if record is None:
         return None
@@ -62,12 +62,12 @@ def find_request(state: State, command: SubmitJobs) -> Submitted | Rejected | No
     return Submitted(record.first, record.count, record.ids, replayed=True)
 
 
-def _is_counted(state: State, command: SubmitJobs) -> bool:
-    return command.request_key.startswith(COUNTED) and state.level >= LEVEL_10
+def _has_numbered_key(state: State, command: SubmitJobs) -> bool:
+    return command.request_key.startswith(NUMBERED_PREFIX) and state.level >= LEVEL_10
 
 
 def remember_request(state: State, command: SubmitJobs, result: Submitted) -> None:
-    if _is_counted(state, command):
+    if _has_numbered_key(state, command):
         state.tables[Relays].remember(command.request_key, result)
         return
     if not (command.request_ttl_ms or command.groups) and state.level >= LEVEL_12:
@@ -89,7 +89,9 @@ def can_reacquire(state: State, extra: JobExtra, job_id: int) -> bool:
     record, live = state.tables.uniques.get(extra.unique_key), state.tables.jobs
     if record is None or record.job_id == job_id:
         return True
-    return any(behind in live for behind in state.tables.dependents.queued_behind(job_id))
+    return any(
+        successor_id in live for successor_id in state.tables.dependents.queued_behind(job_id)
+    )
 
 
 def reacquire(state: State, key: str, job_id: int) -> None:
@@ -98,10 +100,10 @@ def reacquire(state: State, key: str, job_id: int) -> None:
         hold_unique(state, key, job_id)
 
 
-def leave_cache(state: State, extra: JobExtra | None, job_id: int) -> None:
+def drop_cache_key(state: State, extra: JobExtra | None, job_id: int) -> None:
     """Take away the cache key of a job that gets another payload, because the key stands for the
     old arguments."""
-    if extra is not None and extra.unique_key.endswith(CACHED):
+    if extra is not None and extra.unique_key.endswith(CACHE_KEY_SUFFIX):
         release_unique(state, extra, job_id)
         extra.unique_key = ""
 
@@ -112,9 +114,11 @@ def release_unique(state: State, extra: JobExtra, job_id: int, has_completed: bo
     record = state.tables.uniques.get(extra.unique_key)
     if record is None or record.job_id != job_id:
         return
-    if before := live_before(state, extra.unique_key, job_id):
-        hold_unique(state, extra.unique_key, before)
-    elif extra.unique_ttl_ms <= 0 or (not has_completed and extra.unique_key.endswith(CACHED)):
+    if predecessor_id := live_predecessor(state, extra.unique_key, job_id):
+        hold_unique(state, extra.unique_key, predecessor_id)
+    elif extra.unique_ttl_ms <= 0 or (
+        not has_completed and extra.unique_key.endswith(CACHE_KEY_SUFFIX)
+    ):
         del state.tables.uniques[extra.unique_key]
     else:
         expire_unique(state, extra.unique_key, record, state.now_ms + extra.unique_ttl_ms)
@@ -129,11 +133,11 @@ def forget_keys(state: State, bucket_ms: int) -> list[str]:
     """Delete the idempotency and unique keys whose shared expiry timer is due at `bucket_ms`,
     except renewed ones. Return the timer's keys that belong to other tables, sorted so that all
     replicas agree."""
-    others: set[str] = set()
+    other_keys: set[str] = set()
     for prefixed in state.timers.take_keys(bucket_ms):
         prefix, key = prefixed[:2], prefixed[2:]
         if prefix not in (REQUEST, UNIQUE):
-            others.add(prefixed)
+            other_keys.add(prefixed)
             continue
         table: dict[str, KeyRecord] | dict[str, UniqueRecord] = (
             state.tables.requests if prefix == REQUEST else state.tables.uniques
@@ -141,7 +145,7 @@ def forget_keys(state: State, bucket_ms: int) -> list[str]:
         record = table.get(key)
         if record is not None and 0 < record.expires_ms <= bucket_ms:
             del table[key]
-    return sorted(others)
+    return sorted(other_keys)
 
 
 # -- previous job with same key --------------------------------------------------------------------
@@ -152,26 +156,31 @@ def forget_keys(state: State, bucket_ms: int) -> list[str]:
 # must wait for next.
 
 
-def next_before(state: State, key: str, job_id: int, before: int, *, is_strict: bool) -> int:
+def next_predecessor(
+    state: State, key: str, job_id: int, predecessor_id: int, *, is_strict: bool
+) -> int:
     """Return the predecessor that `job_id` must now wait for among the jobs that run in order under
-    a unique key, or 0. The search goes back from `before` and skips jobs that have ended."""
+    a unique key, or 0. The search goes back from `predecessor_id` and skips jobs that have
+    ended."""
     tables = state.tables
     stopping, dead = tables.stopping, tables.dead
-    while before and not (
-        before in tables.jobs or before in stopping.by_job or (is_strict and before in dead)
+    while predecessor_id and not (
+        predecessor_id in tables.jobs
+        or predecessor_id in stopping.by_job
+        or (is_strict and predecessor_id in dead)
     ):
-        before = tables.dependents.before(before)
-    if not before:
-        before = stopping.last_of_key(key, job_id)
-    if not before and is_strict:
-        before = dead.last_of_key(key, job_id)
-    return before
+        predecessor_id = tables.dependents.predecessor(predecessor_id)
+    if not predecessor_id:
+        predecessor_id = stopping.last_of_key(key, job_id)
+    if not predecessor_id and is_strict:
+        predecessor_id = dead.last_of_key(key, job_id)
+    return predecessor_id
 
 
-def live_before(state: State, key: str, job_id: int) -> int:
+def live_predecessor(state: State, key: str, job_id: int) -> int:
     """Return the job's nearest live predecessor with this key, or 0 if there is none."""
-    live, before = state.tables.jobs, state.tables.dependents.before(job_id)
-    while before and before not in live:
-        before = state.tables.dependents.before(before)
-    extra = live[before].extra if before else None
-    return before if extra is not None and extra.unique_key == key else 0
+    live, predecessor_id = state.tables.jobs, state.tables.dependents.predecessor(job_id)
+    while predecessor_id and predecessor_id not in live:
+        predecessor_id = state.tables.dependents.predecessor(predecessor_id)
+    extra = live[predecessor_id].extra if predecessor_id else None
+    return predecessor_id if extra is not None and extra.unique_key == key else 0

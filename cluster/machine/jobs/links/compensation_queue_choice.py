@@ -20,17 +20,17 @@ if TYPE_CHECKING:
 DEFAULT = "default"
 
 
-def with_queue(state: State, undo: Callback, queue: str) -> Callback:
+def with_compensation_queue(state: State, undo: Callback, queue: str) -> Callback:
     """Return the undo job for a job of `queue`. It moves to `queue` only if workers serve it there
     and no known worker has served it in the default queue."""
     spec = undo.spec
-    tenant = queue[: queue.find(".") + 1]
+    tenant_prefix = queue[: queue.find(".") + 1]
     if (
-        spec.queue not in (DEFAULT, tenant + DEFAULT)
+        spec.queue not in (DEFAULT, tenant_prefix + DEFAULT)
         or spec.queue == queue
         or state.level < LEVEL_10
-        or remembered_pools.have_served(state, spec.queue, spec.name)
-        or not remembered_pools.have_served(state, queue, spec.name)
+        or remembered_pools.is_or_was_served(state, spec.queue, spec.name)
+        or not remembered_pools.is_or_was_served(state, queue, spec.name)
     ):
         return undo
     return replace(undo, spec=replace(spec, queue=queue))

@@ -1,7 +1,7 @@
 """Submits jobs with dependencies or callbacks, and releases or creates jobs when others end.
 
-A dependent job is scheduled for `FOR_JOBS_MS`, which never arrives, until all its dependencies have
-completed. If one ends in another way, the job is skipped with the root cause as its reason.
+A dependent job is scheduled for `BLOCKED_DUE_MS`, which never arrives, until all its dependencies
+have completed. If one ends in another way, the job is skipped with the root cause as its reason.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps, at_once, in_steps
+from cluster.machine.base.yielding_generators import Steps, in_steps, run_to_end
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.effects import Effects, Finished, new_effects
 from cluster.machine.jobs import lifecycle
@@ -24,11 +24,11 @@ from cluster.machine.jobs.create_cancel_expire import (
     logical_time_of,
 )
 from cluster.machine.jobs.ending.outcome_json_for_dependents import (
-    as_data,
+    escape_for_payload,
     outcome_json,
     root_cause,
 )
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, next_before
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, next_predecessor
 from cluster.machine.jobs.links.commands import (
     Callback,
     DatedGroup,
@@ -68,7 +68,7 @@ class HasCallbacks(Protocol):
     def on_failure(self) -> Callback | None: ...
 
 
-LINKED_AT_ONCE = 200  # groups between yields
+GROUPS_PER_YIELD = 200  # groups between yields
 WAKE = lifecycle.transitions("due")
 SKIP = lifecycle.transitions("skip")
 IMMEDIATE_WATCHER_KINDS.add(DEPENDENTS)  # dependents of a cancelled job are skipped at once
@@ -81,36 +81,38 @@ def submit_linked(
     plain = SubmitJobs([*command.groups], key, fingerprint, ttl_ms)
     if key and find_request(state, plain) is not None:
         return (yield from in_steps(submit_jobs(state, plain, effects)))
-    if any(_is_unknown(state, group) for group in command.groups):
+    if any(_has_unknown_dependency(state, group) for group in command.groups):
         # later commands must not use an earlier submission
         state.new_jobs, state.submitted = NO_JOBS, None
         return Rejected.FINISHED
     waiting: list[JobGroup] = [
-        replace(group, run_at_ms=lifecycle.FOR_JOBS_MS)
+        replace(group, run_at_ms=lifecycle.BLOCKED_DUE_MS)
         if group.depends_on or group.locks
         else group
         for group in command.groups
     ]
     result = yield from in_steps(submit_jobs(state, replace(plain, groups=waiting), effects))
     assert isinstance(result, Submitted)
-    at = hurried = 0
+    offset = raised = 0
     first_new = result.first  # the lowest id that the next group can have created
     for number, group in enumerate(command.groups):
-        if number and not number % LINKED_AT_ONCE:
+        if number and not number % GROUPS_PER_YIELD:
             yield
-        ids = range(result.first + at, result.first + at + len(group.payloads))
+        ids = range(result.first + offset, result.first + offset + len(group.payloads))
         if result.ids is not None:  # some ids may be of existing jobs that hold the unique keys
-            new = [i for i in result.ids[at : at + len(group.payloads)] if i >= first_new]
-            ids = range(min(new), max(new) + 1) if new else range(0)
+            new_ids = [
+                i for i in result.ids[offset : offset + len(group.payloads)] if i >= first_new
+            ]
+            ids = range(min(new_ids), max(new_ids) + 1) if new_ids else range(0)
             if ids and state.level >= LEVEL_10:
                 first_new = ids.stop
-        at += len(group.payloads)
+        offset += len(group.payloads)
         if ids:
             _link(state, group, ids, effects)
-            waited_for = state.tables.dependents.open_of(ids[0])
-            if waited_for and hurried < PRIORITY_RAISES_MAX:
-                left, urgency = PRIORITY_RAISES_MAX - hurried, group.spec.priority
-                hurried += raise_priority(state, waited_for, urgency, effects, left)
+            waited_for = state.tables.dependents.open_dependencies(ids[0])
+            if waited_for and raised < PRIORITY_RAISES_MAX:
+                raises_left, priority = PRIORITY_RAISES_MAX - raised, group.spec.priority
+                raised += raise_priority(state, waited_for, priority, effects, raises_left)
                 yield
     return result
 
@@ -119,7 +121,7 @@ reduces(SubmitLinked)(submit_linked)
 reduces(SubmitDated)(submit_linked)
 
 
-def _is_unknown(state: State, group: LinkedGroup) -> bool:
+def _has_unknown_dependency(state: State, group: LinkedGroup) -> bool:
     """Return whether a dependency has ended and the command does not carry its outcome."""
     return any(
         not each.status and each.job_id not in state.tables.jobs for each in group.depends_on
@@ -139,16 +141,16 @@ def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> Non
         return
     live, table = state.tables.jobs, state.tables.dependents
     # queued behind a unique key, and still without a due time
-    for job_id in filter(table.before, ids):
+    for job_id in filter(table.predecessor, ids):
         due = {"run_at_ms": group.run_at_ms, "queue_timeout_ms": group.queue_timeout_ms}
         table.put(replace(table.get(job_id), **due))
-    over = [each for each in group.depends_on if each.job_id not in live]
-    still = tuple(dict.fromkeys(d.job_id for d in group.depends_on if d.job_id in live))
-    waiting = Dependents(first, count, still, group.run_at_ms, group.queue_timeout_ms)
-    failed = next((each for each in over if each.status != "completed"), None)
+    ended_dependencies = [each for each in group.depends_on if each.job_id not in live]
+    open_ids = tuple(dict.fromkeys(d.job_id for d in group.depends_on if d.job_id in live))
+    waiting = Dependents(first, count, open_ids, group.run_at_ms, group.queue_timeout_ms)
+    failed = next((each for each in ended_dependencies if each.status != "completed"), None)
     if failed is not None:
         _skip(state, waiting, failed.reason, effects)
-    elif still:
+    elif open_ids:
         table.put(waiting)
     else:
         _release(state, waiting, effects)
@@ -165,15 +167,15 @@ def dependency_ended(state: State, watcher: Watcher, finished: Finished, effects
     if finished.job.state != lifecycle.COMPLETED:
         _skip(state, row, root_cause(finished), effects)
         return
-    still = tuple(job_id for job_id in row.open if job_id != finished.job.id)
-    if still:
-        table.put(replace(row, open=still))
+    open_ids = tuple(job_id for job_id in row.open if job_id != finished.job.id)
+    if open_ids:
+        table.put(replace(row, open=open_ids))
     else:
         _release(state, row, effects)
 
 
 @on_end(IN_ORDER)
-def job_before_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+def predecessor_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
     row = state.tables.dependents.get(watcher.id)
     if row.is_strict and finished.job.state == lifecycle.FAILED:
         return
@@ -181,42 +183,44 @@ def job_before_ended(state: State, watcher: Watcher, finished: Finished, effects
 
 
 @on_purge(IN_ORDER)
-def job_before_purged(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
+def predecessor_purged(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
     """Release the job that was queued behind a purged dead letter."""
     row = state.tables.dependents.get(watcher.id)
     due_ms = max(row.run_at_ms, state.now_ms + 1)  # in the future, so that no effect is needed here
     _advance_successor(state, replace(row, run_at_ms=due_ms), job_id, new_effects())
 
 
-def _advance_successor(state: State, row: Dependents, ended: int, effects: Effects) -> None:
-    """Release the job that was queued behind `ended`, or make it wait for an earlier
+def _advance_successor(state: State, row: Dependents, ended_id: int, effects: Effects) -> None:
+    """Release the job that was queued behind `ended_id`, or make it wait for an earlier
     predecessor."""
     table, job = state.tables.dependents, state.tables.jobs.get(row.first)
     key = job.extra.unique_key if job is not None and job.extra is not None else ""
-    before = next_before(state, key, row.first, table.before(ended), is_strict=row.is_strict)
+    predecessor_id = next_predecessor(
+        state, key, row.first, table.predecessor(ended_id), is_strict=row.is_strict
+    )
     table.drop(row)
-    if before:
-        table.put(replace(row, open=(before,)))
+    if predecessor_id:
+        table.put(replace(row, open=(predecessor_id,)))
     else:
         _release(state, row, effects)
 
 
-def _waiting(state: State, row: Dependents) -> Iterator[Job]:
+def _take_waiting_jobs(state: State, row: Dependents) -> Iterator[Job]:
     """Yield the jobs of a dependency row that still wait for their dependencies, and release their
     timers. The row's other jobs may have been cancelled or replayed."""
     live = state.tables.jobs
     ids = [job_id for job_id in range(row.first, row.first + row.count) if job_id in live]
-    for job in state.own_all(ids):
-        if job is None or state.tables.dependents.before(job.id):
+    for job in state.mutable_jobs(ids):
+        if job is None or state.tables.dependents.predecessor(job.id):
             continue
-        if job.run_at_ms == lifecycle.FOR_JOBS_MS:
+        if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
             state.timers.release(job)
             yield job
 
 
 def _release(state: State, row: Dependents, effects: Effects) -> None:
     due_ms = max(row.run_at_ms, state.now_ms)
-    for job in _waiting(state, row):
+    for job in _take_waiting_jobs(state, row):
         job.run_at_ms = due_ms
         if due_ms > state.now_ms:
             job.timer = state.timers.add(due_ms, DUE, [job.id])
@@ -231,19 +235,19 @@ def _release(state: State, row: Dependents, effects: Effects) -> None:
 
 
 def _skip(state: State, row: Dependents, reason: str, effects: Effects) -> None:
-    undo_log, waiting = state.tables.undo_log, _waiting(state, row)
-    if undo_log.writes_to:
-        at_once(undo_log.keep_live(state, jobs := [*waiting], [row]))
+    undo_log, waiting = state.tables.undo_log, _take_waiting_jobs(state, row)
+    if undo_log.current_entry_id:
+        run_to_end(undo_log.record_live(state, jobs := [*waiting], [row]))
         waiting = iter(jobs)
     for job in waiting:
         effects.jobs_withdrawn.append(job)
         state.totals.skipped += 1
-        after = SKIP[job.state]
+        next_state = SKIP[job.state]
         finished = Finished(job, state.now_ms, None, "dependency", reason)
-        state.finish(job, after, finished, effects)
+        state.finish(job, next_state, finished, effects)
 
 
-def create_later(
+def create_follow_ups(
     state: State,
     group: JobGroup,
     needs: Needs | None,
@@ -252,7 +256,7 @@ def create_later(
 ) -> range:
     """Create follow-up jobs with their locks, keys, notes and logical time."""
     if needs is not None and needs.locks:
-        group = replace(group, run_at_ms=lifecycle.FOR_JOBS_MS)
+        group = replace(group, run_at_ms=lifecycle.BLOCKED_DUE_MS)
     ids = create_group(state, group, effects)
     if logical is not None:
         attach_logical_time(state, ids, logical)
@@ -281,12 +285,14 @@ def _attach_needs(state: State, job_id: int, needs: Needs) -> None:
 def call_back(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
     table = state.tables.callbacks
     row = table.get(watcher.id)
-    follow(state, row, finished, effects)
+    start_outcome_callback(state, row, finished, effects)
     if finished.job.state != lifecycle.FAILED:
         table.put(replace(row, left=row.left - 1))
 
 
-def follow(state: State, callbacks: HasCallbacks, finished: Finished, effects: Effects) -> None:
+def start_outcome_callback(
+    state: State, callbacks: HasCallbacks, finished: Finished, effects: Effects
+) -> None:
     """Create the success or failure callback for a finished job, if it has one."""
     has_completed = finished.job.state == lifecycle.COMPLETED
     callback = callbacks.on_success if has_completed else callbacks.on_failure
@@ -300,10 +306,10 @@ def start_callback(
 ) -> None:
     """Create one callback job, with its own callbacks."""
     (job_id,) = create_callbacks(state, callback, [outcome], effects, logical)
-    state.tables.undo_log.follow(job_id)
+    state.tables.undo_log.record_follow_up(job_id)
     if callback.on_success or callback.on_failure:
-        follows = Callbacks(job_id, 1, 1, callback.on_success, callback.on_failure)
-        state.tables.callbacks.put(follows)
+        nested_callbacks = Callbacks(job_id, 1, 1, callback.on_success, callback.on_failure)
+        state.tables.callbacks.put(nested_callbacks)
 
 
 def create_callbacks(
@@ -315,31 +321,35 @@ def create_callbacks(
 ) -> range:
     """Create one callback job per outcome, with the outcome in its payload."""
     group = _group_of(state, callback, outcomes)
-    return create_later(state, group, callback.needs, effects, logical)
+    return create_follow_ups(state, group, callback.needs, effects, logical)
 
 
 def _group_of(state: State, callback: Callback, outcomes: Iterable[bytes]) -> JobGroup:
     now_ms, wait_ms, total_ms = state.now_ms, callback.queue_timeout_ms, callback.total_timeout_ms
     return JobGroup(
         callback.spec,
-        [b'%b"job":%b}' % (callback.opening, as_data(state.level, each)) for each in outcomes],
+        [
+            b'%b"job":%b}' % (callback.opening, escape_for_payload(state.level, each))
+            for each in outcomes
+        ],
         expires_at_ms=now_ms + wait_ms if wait_ms else 0,
         deadline_ms=now_ms + total_ms if total_ms else 0,
     )
 
 
 def create_after(
-    state: State, before: int, callback: Callback, outcome: bytes, effects: Effects
+    state: State, predecessor_id: int, callback: Callback, outcome: bytes, effects: Effects
 ) -> int:
-    """Create a callback job that starts after the job `before` has ended with any outcome."""
+    """Create a callback job that starts after the job `predecessor_id` has ended with any
+    outcome."""
     group = replace(
-        _group_of(state, callback, [outcome]), run_at_ms=lifecycle.FOR_JOBS_MS, expires_at_ms=0
+        _group_of(state, callback, [outcome]), run_at_ms=lifecycle.BLOCKED_DUE_MS, expires_at_ms=0
     )
     (job_id,) = create_group(state, group, effects)
     if callback.needs is not None:
         _attach_needs(state, job_id, callback.needs)
     wait_ms = callback.queue_timeout_ms
-    row = Dependents(job_id, 1, (before,), queue_timeout_ms=wait_ms, in_order=True)
+    row = Dependents(job_id, 1, (predecessor_id,), queue_timeout_ms=wait_ms, in_order=True)
     state.tables.dependents.put(row)
     return job_id
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
     from cluster.machine.state import State
 
-NOTIFIED_AT_ONCE = 100
+WATCHERS_PER_YIELD = 100
 
 
 class Watcher(NamedTuple):
@@ -32,7 +32,7 @@ class Watcher(NamedTuple):
     place: int = 0
 
 
-class Watched:
+class WatcherIndex:
     """The index from job ids to watchers, for single jobs and for ranges of jobs created
     together."""
 
@@ -65,9 +65,9 @@ class Watched:
     def of(self, job_id: int) -> list[Watcher]:
         """Return a job's watchers, sorted so that every replica notifies them in the same order."""
         found = list(self._single.get(job_id, ()))
-        at = self._runs.bisect_right(job_id)
-        if at:
-            end, watcher = self._runs.peekitem(at - 1)[1]
+        index = self._runs.bisect_right(job_id)
+        if index:
+            end, watcher = self._runs.peekitem(index - 1)[1]
             if job_id < end and watcher not in found:
                 found.append(watcher)
         return sorted(found) if len(found) > 1 else found
@@ -77,8 +77,8 @@ class Watched:
         counts."""
         if self._single and not self._single.keys().isdisjoint(job_ids):
             return True
-        at = self._runs.bisect_right(max(job_ids)) if self._runs else 0
-        return bool(at and self._runs.peekitem(at - 1)[1][0] > min(job_ids))
+        index = self._runs.bisect_right(max(job_ids)) if self._runs else 0
+        return bool(index and self._runs.peekitem(index - 1)[1][0] > min(job_ids))
 
     def run_of(self, job_id: int) -> int:
         """Return the first id of the watched range that contains this job."""
@@ -136,7 +136,7 @@ def notify_watchers(state: State, finished: Finished, effects: Effects) -> Steps
         steps = END_HANDLERS[watcher.kind](state, watcher, finished, effects)
         if steps is not None:
             yield from steps
-        if count % NOTIFIED_AT_ONCE == 0:
+        if count % WATCHERS_PER_YIELD == 0:
             yield
 
 
@@ -162,7 +162,7 @@ def purged(state: State, job_id: int, payload: bytes) -> None:
             PURGE_HANDLERS[watcher.kind](state, watcher, job_id, payload)
 
 
-def must_stay_dead(state: State, job_id: int) -> bool:
+def is_retry_vetoed(state: State, job_id: int) -> bool:
     """Return whether a watcher forbids retrying this dead letter, because its workflow was
     undone."""
     watchers = state.tables.watched.of(job_id)
@@ -171,7 +171,7 @@ def must_stay_dead(state: State, job_id: int) -> bool:
     )
 
 
-def revived(state: State, job_id: int) -> None:
+def notify_revived(state: State, job_id: int) -> None:
     """Notify the watchers of a dead letter that it was replayed."""
     for watcher in state.tables.watched.of(job_id):
         if watcher.kind in REVIVAL_HANDLERS:

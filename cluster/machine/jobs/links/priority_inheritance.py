@@ -30,57 +30,57 @@ def raise_priority(
     job_ids: Iterable[int],
     priority: int,
     effects: Effects,
-    most: int = PRIORITY_RAISES_MAX,
+    limit: int = PRIORITY_RAISES_MAX,
 ) -> int:
     """Raise these jobs and their transitive dependencies to `priority`, nearest first. Returns how
-    many jobs changed, which is at most `most`."""
-    ahead, raised = deque(job_ids), 0
-    while ahead and raised < most:
-        job = state.tables.jobs.get(ahead.popleft())
+    many jobs changed, which is at most `limit`."""
+    to_visit, raised = deque(job_ids), 0
+    while to_visit and raised < limit:
+        job = state.tables.jobs.get(to_visit.popleft())
         if job is None or job.spec_row.spec.priority <= priority:
             continue
         if job.state not in PENDING:
-            ahead += state.tables.callers.open_of(job.id)
+            to_visit += state.tables.callers.open_calls(job.id)
             continue
-        own = state.mutable_job(job.id)
-        assert own is not None
-        if own.state == lifecycle.READY:
-            own = withdraw_ready_job(state, own, effects)
-        respec(state, own, replace(own.spec_row.spec, priority=priority))
-        ahead += waited_for(state, own.id)
+        mutable_job = state.mutable_job(job.id)
+        assert mutable_job is not None
+        if mutable_job.state == lifecycle.READY:
+            mutable_job = withdraw_ready_job(state, mutable_job, effects)
+        change_spec(state, mutable_job, replace(mutable_job.spec_row.spec, priority=priority))
+        to_visit += awaited_jobs(state, mutable_job.id)
         raised += 1
     return raised
 
 
-def waited_for(state: State, job_id: int) -> list[int]:
+def awaited_jobs(state: State, job_id: int) -> list[int]:
     """Return the jobs that this job waits for: its dependencies and its function's open calls."""
     tables = state.tables
-    return [*tables.dependents.open_of(job_id), *tables.callers.open_of(job_id)]
+    return [*tables.dependents.open_dependencies(job_id), *tables.callers.open_calls(job_id)]
 
 
-def respec(state: State, job: Job, spec: JobSpec) -> None:
+def change_spec(state: State, job: Job, spec: JobSpec) -> None:
     """Give a new spec to a pending job that is not ready."""
-    tables, old = state.tables, job.spec_row
-    if spec == old.spec:
+    tables, old_spec_row = state.tables, job.spec_row
+    if spec == old_spec_row.spec:
         return
     tables.count(job, job.state, -1)
     job.spec_row = tables.intern_spec(spec)
     job.spec_row.jobs += 1
     tables.count(job, job.state, +1)
-    tables.release_spec(old)
-    turn = tables.lock_queues.get(job.id)
-    if turn is not None and turn.place:
+    tables.release_spec(old_spec_row)
+    lock_row = tables.lock_queues.get(job.id)
+    if lock_row is not None and lock_row.place:
         tables.lock_queues.leave(job.id)
         tables.lock_queues.join(job.id, (*job.spec_row.lane, spec.priority), state.next_job_id)
         state.next_job_id += 1  # the position in the lock wait queue uses up a job id
-        for name in turn.wants:
+        for name in lock_row.wants:
             state.lock_changed(name)
 
 
 def withdraw_ready_job(state: State, job: Job, effects: Effects) -> Job:
     """Withdraw a ready job for `SHORT_DELAY_MS` and return its new row. The old row is invalidated,
     so ready queues and assignments in flight ignore it."""
-    row = state.take_back(job)
+    row = state.replace_with_copy(job)
     state.tables.count(job, job.state, -1)
     row.state = (POSTPONE_RETRY if job.failures else POSTPONE)[job.state]
     state.tables.count(row, row.state, +1)

@@ -8,7 +8,7 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched, Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, WatcherIndex
 
 DEPENDENTS, CALLBACKS, IN_ORDER = "dependents", "callbacks", "in_order"
 
@@ -35,29 +35,29 @@ class DependentTable(Rows[int, Dependents]):
     section = DEPENDENTS
     row = Dependents
 
-    def __init__(self, watched: Watched) -> None:
+    def __init__(self, watched: WatcherIndex) -> None:
         super().__init__()
         self._rows = self._sorted = SortedDict()
         self._watched = watched
 
     def of(self, job_id: int) -> Dependents | None:
         """Return the dependency row whose id range contains this job, or None."""
-        at = self._sorted.bisect_right(job_id)
-        row: Dependents | None = self._sorted.peekitem(at - 1)[1] if at else None
+        index = self._sorted.bisect_right(job_id)
+        row: Dependents | None = self._sorted.peekitem(index - 1)[1] if index else None
         return row if row is not None and job_id < row.first + row.count else None
 
     def has_any(self, job_ids: range) -> bool:
         """Return whether any of these jobs has a row."""
-        at = self._sorted.bisect_left(job_ids.stop)
-        row: Dependents | None = self._sorted.peekitem(at - 1)[1] if at else None
+        index = self._sorted.bisect_left(job_ids.stop)
+        row: Dependents | None = self._sorted.peekitem(index - 1)[1] if index else None
         return row is not None and row.first + row.count > job_ids.start
 
-    def open_of(self, job_id: int) -> tuple[int, ...]:
+    def open_dependencies(self, job_id: int) -> tuple[int, ...]:
         """Return the unfinished jobs that this job waits for."""
         row = self.of(job_id)
         return row.open if row is not None else ()
 
-    def before(self, job_id: int) -> int:
+    def predecessor(self, job_id: int) -> int:
         """Return the predecessor after which this job starts, whatever its outcome, or 0."""
         row: Dependents | None = self._rows.get(job_id)
         return row.open[0] if row is not None and row.in_order else 0
@@ -67,12 +67,12 @@ class DependentTable(Rows[int, Dependents]):
         waiting."""
         return [watcher.id for watcher in self._watched.of(job_id) if watcher.kind == IN_ORDER]
 
-    def wait_again(self, job_id: int, run_at_ms: int, stopping: int) -> bool:
-        """Make a replayed dead letter wait for its former predecessor, or for `stopping`, a job of
-        its key that is being stopped. Returns whether it waits."""
+    def wait_again(self, job_id: int, run_at_ms: int, stopping_id: int) -> bool:
+        """Make a replayed dead letter wait for its former predecessor, or for `stopping_id`, a job
+        of its key that is being stopped. Returns whether it waits."""
         row = self.of(job_id)
-        if row is None and stopping:
-            row = Dependents(job_id, 1, (stopping,), in_order=True)
+        if row is None and stopping_id:
+            row = Dependents(job_id, 1, (stopping_id,), in_order=True)
         if row is None or not row.in_order:
             return False
         self.put(replace(row, run_at_ms=run_at_ms))
@@ -115,7 +115,7 @@ class CallbackTable(Rows[int, Callbacks]):
     section = CALLBACKS
     row = Callbacks
 
-    def __init__(self, watched: Watched) -> None:
+    def __init__(self, watched: WatcherIndex) -> None:
         super().__init__()
         self._watched = watched
 

@@ -56,7 +56,7 @@ def start_attempts(
             _start_attempt(state, job, worker_ids[index], overdue)
             effects.jobs_assigned.append(job)
             if state.tables.lock_queues.by_job:
-                lock_handover.start(state, job, effects)
+                lock_handover.acquire_locks(state, job, effects)
         else:
             refused.append(ids[index])
         index += 1
@@ -86,7 +86,7 @@ class _OverdueTimers:
 def _start_attempt(state: State, job: Job, worker_id: int, overdue: _OverdueTimers) -> None:
     """Begin the next attempt of a job."""
     job.state = ASSIGN[job.state]
-    if job.id < state.first_own_id and job.attempt < state.attempts_from:
+    if job.id < state.first_id_after_restore and job.attempt < state.attempts_from:
         job.attempt = state.attempts_from
     job.attempt += 1
     job.worker_id = worker_id
@@ -114,22 +114,24 @@ def _start_in_block(
     refused: list[int],
     effects: Effects,
 ) -> int:
-    """Start the jobs from `ids[at]` on that are consecutive in the block, and return their number.
-    Jobs that `admit` does not let start are added to `refused`."""
+    """Start the jobs from `ids[index]` on that are consecutive in the block, and return their
+    number. Jobs that `admit` does not let start are added to `refused`."""
     run = block.run(ids, index)
-    by = worker_ids[index : index + len(run)]
-    begin = run if admit is None else admit(block.spec_row, run, by)
-    if len(begin) < len(run):
-        refused += sorted({*run}.difference(begin))
-    for some in consecutive(begin) if len(begin) < len(run) else (run,):
-        first = some[0] - run[0]
-        for share, workers in _shares(some, by[first : first + len(some)]):
+    run_workers = worker_ids[index : index + len(run)]
+    admitted = run if admit is None else admit(block.spec_row, run, run_workers)
+    if len(admitted) < len(run):
+        refused += sorted({*run}.difference(admitted))
+    for admitted_run in consecutive(admitted) if len(admitted) < len(run) else (run,):
+        first = admitted_run[0] - run[0]
+        for share, workers in _split_by_worker(
+            admitted_run, run_workers[first : first + len(admitted_run)]
+        ):
             timer = overdue(block.spec_row, range(share[0], share[0] + len(share)))
             _start_run(state, block, share, workers, timer, effects, of=ids)
     return len(run)
 
 
-def _shares(
+def _split_by_worker(
     ids: Sequence[int], worker_ids: Sequence[int]
 ) -> Iterator[tuple[Sequence[int], Sequence[int]]]:
     """Split consecutive jobs by worker, unless the parts would be too small to be worth it."""
@@ -156,19 +158,19 @@ def _start_run(
     """Start the first attempt of consecutive jobs of a block. `of` is all jobs of the command."""
     count, queue, workers = len(ids), block.spec_row.queue, state.tables.workers
     attempt = state.first_attempt(ids[0])
-    some = None
+    job_slice = None
     if (
         state.uses_fast_paths
         and (count >= slices.SLICE_JOBS_MIN or slices.is_edge(ids, of))
         and worker_ids.count(worker_ids[0]) == count
         and may_stay_in_slice(state.tables, ids)
     ):
-        some = block.start_together(ids, worker_ids[0], state.now_ms, timer, attempt)
-    if some is not None:
-        state.tables.jobs.take_out(block, ids, some, state.timers)
-        workers[worker_ids[0]].slices[some.like.id] = some
-        together = _StartedRun(state.tables.jobs, some.ended(), ids)
-        effects.jobs_assigned.add_lazy_run(some.like, count, together)
+        job_slice = block.start_together(ids, worker_ids[0], state.now_ms, timer, attempt)
+    if job_slice is not None:
+        state.tables.jobs.take_out(block, ids, job_slice, state.timers)
+        workers[worker_ids[0]].slices[job_slice.template.id] = job_slice
+        lazy_run = _StartedRun(state.tables.jobs, job_slice.ended(), ids)
+        effects.jobs_assigned.add_lazy_run(job_slice.template, count, lazy_run)
     else:
         rows = block.start(ids, worker_ids, state.now_ms, timer, attempt)
         state.tables.jobs.take_out(block, ids, rows, state.timers)

@@ -20,10 +20,10 @@ from cluster.machine.jobs.storage.slices import (
     PACK_FACTOR,
     Ends,
     Slice,
-    are_neighbours,
-    cut,
+    are_consecutive,
     packed,
-    rows_like,
+    rows_from_template,
+    split_blob,
 )
 from cluster.timerwheel import Timer
 
@@ -63,26 +63,26 @@ class Block(Struct, gc=False):
         return self.id + len(self.ends) - 1
 
     def holds(self, job_id: int) -> bool:
-        at = job_id - self.id
-        if not 0 <= at < len(self.ends) - 1:
+        index = job_id - self.id
+        if not 0 <= index < len(self.ends) - 1:
             return False
-        return self.removed is None or not self.removed[at]
+        return self.removed is None or not self.removed[index]
 
     def next_live(self, job_id: int) -> int:
         """Return the first id from `job_id` on that is still in the block, or 0."""
-        at = job_id - self.id
+        index = job_id - self.id
         if self.removed is not None:
-            at = self.removed.find(0, at)
-            return self.id + at if at >= 0 else 0
-        return job_id if at < len(self.ends) - 1 else 0
+            index = self.removed.find(0, index)
+            return self.id + index if index >= 0 else 0
+        return job_id if index < len(self.ends) - 1 else 0
 
     def next_removed(self, job_id: int, end: int) -> int:
         """Return the first id from `job_id` on that has left the block, or `end` if none before it
         has."""
         if self.removed is None:
             return end
-        at = self.removed.find(1, job_id - self.id, end - self.id)
-        return self.id + at if at >= 0 else end
+        index = self.removed.find(1, job_id - self.id, end - self.id)
+        return self.id + index if index >= 0 else end
 
     def around(self, job_id: int) -> range:
         """Return the longest range of ids around this job that are all still in the block."""
@@ -91,8 +91,8 @@ class Block(Struct, gc=False):
 
     def count(self, start: int, end: int) -> int:
         """Return how many jobs in [start, end) are still in the block."""
-        gone = self.removed
-        return end - start if gone is None else gone.count(0, start - self.id, end - self.id)
+        removed = self.removed
+        return end - start if removed is None else removed.count(0, start - self.id, end - self.id)
 
     def ids(self) -> Iterator[int]:
         """Return the ids of the jobs in the block, in order."""
@@ -101,27 +101,27 @@ class Block(Struct, gc=False):
 
     def ids_between(self, start: int, end: int) -> Iterator[int]:
         """Iterate over the ids in [start, end) that are still in the block."""
-        ids, gone = range(start, end), self.removed
-        if gone is None:
+        ids, removed = range(start, end), self.removed
+        if removed is None:
             return iter(ids)
-        return compress(ids, map((0).__eq__, gone[start - self.id : end - self.id]))
+        return compress(ids, map((0).__eq__, removed[start - self.id : end - self.id]))
 
-    def run(self, ids: Sequence[int], at: int) -> list[int]:
+    def run(self, ids: Sequence[int], index: int) -> list[int]:
         """Return the consecutive ids at the start of `ids[at:]` that are still in the block."""
-        first = ids[at]
-        count = self.next_removed(first, min(first + len(ids) - at, self.end)) - first
+        first = ids[index]
+        count = self.next_removed(first, min(first + len(ids) - index, self.end)) - first
         # ids usually ascend, and then bisection finds the end
-        if ids[at + count - 1] - first != count - 1:
-            count = bisect_right(range(count), 0, key=lambda n: ids[at + n] - first - n)
-        found, expected = list(ids[at : at + count]), range(first, first + count)
-        if not are_neighbours(found):
+        if ids[index + count - 1] - first != count - 1:
+            count = bisect_right(range(count), 0, key=lambda n: ids[index + n] - first - n)
+        found, expected = list(ids[index : index + count]), range(first, first + count)
+        if not are_consecutive(found):
             del found[next(n for n in range(count) if found[n] != expected[n]) :]
         return found
 
     def payloads_of(self, ids: Sequence[int]) -> Iterable[bytes]:
         """Return the payloads of consecutive jobs."""
-        at = ids[0] - self.id
-        return cut(self.payloads, self.ends[at : at + len(ids) + 1])
+        index = ids[0] - self.id
+        return split_blob(self.payloads, self.ends[index : index + len(ids) + 1])
 
     def peek(self, job_id: int) -> Job:
         """Return a read-only row for a job. Changing the row does not change the block."""
@@ -156,7 +156,7 @@ class Block(Struct, gc=False):
     def is_plain(self, ids: range) -> bool:
         """Return whether these jobs have no time limits or dependencies, and none is reserved or
         has a row."""
-        if self.extra is not None or self.run_at_ms == lifecycle.FOR_JOBS_MS:
+        if self.extra is not None or self.run_at_ms == lifecycle.BLOCKED_DUE_MS:
             return False
         return ids.start >= self.reserved_below and (
             not self.materialised or self.materialised.keys().isdisjoint(ids)
@@ -165,11 +165,13 @@ class Block(Struct, gc=False):
     def leave_together(self, ids: range) -> Slice:
         """Remove jobs that are about to end from the block, and return them as a slice instead of
         rows. The jobs must pass `is_plain`."""
-        at = ids.start - self.id
-        ends = self.ends[at : at + len(ids) + 1]
-        some = Slice(self.peek(ids.start), self.payloads[ends[0] : ends[-1]], ends, ends[0], 0, 0)
+        index = ids.start - self.id
+        ends = self.ends[index : index + len(ids) + 1]
+        job_slice = Slice(
+            self.peek(ids.start), self.payloads[ends[0] : ends[-1]], ends, ends[0], 0, 0
+        )
         self._mark_removed(ids)
-        return some
+        return job_slice
 
     def start(
         self,
@@ -198,11 +200,11 @@ class Block(Struct, gc=False):
         others. Returns None if the block has `extra` fields."""
         if self.extra is not None:
             return None
-        at, count = ids[0] - self.id, len(ids)
-        ends = self.ends[at : at + count + 1]
+        index, count = ids[0] - self.id, len(ids)
+        ends = self.ends[index : index + count + 1]
         # a copy, so the block's blob can be freed first
         payloads = self.payloads[ends[0] : ends[-1]]
-        like = Job(
+        template = Job(
             ids[0], self.spec_row, self.payloads[ends[0] : ends[1]], lifecycle.RUNNING,
             self.created_ms, self.run_at_ms, attempt, 0, worker_id, started_ms, timer,
         )  # fmt: skip
@@ -211,7 +213,7 @@ class Block(Struct, gc=False):
             row.state, row.attempt, row.timer = lifecycle.RUNNING, attempt, timer
             row.worker_id, row.started_ms = worker_id, started_ms
         self._mark_removed(ids)
-        return Slice(like, payloads, ends, ends[0], count, count, materialised)
+        return Slice(template, payloads, ends, ends[0], count, count, materialised)
 
     def _leaving(self, ids: Sequence[int]) -> list[Job] | None:
         """Return rows for jobs that leave the block, reusing and releasing those that `materialise`
@@ -230,8 +232,8 @@ class Block(Struct, gc=False):
     def _mark_removed(self, ids: Sequence[int]) -> None:
         if self.removed is None:
             self.removed = bytearray(len(self.ends) - 1)
-        at, count = ids[0] - self.id, len(ids)
-        self.removed[at : at + count] = b"\x01" * count
+        index, count = ids[0] - self.id, len(ids)
+        self.removed[index : index + count] = b"\x01" * count
         self.live -= count
         if 0 < self.live <= self.packed // PACK_FACTOR:
             self.pack()
@@ -245,11 +247,11 @@ class Block(Struct, gc=False):
         started_ms: int = 0,
         timer: Timer | None = None,
     ) -> list[Job]:
-        like = Job(
+        template = Job(
             0, self.spec_row, b"", self.state if state < 0 else state, self.created_ms,
             self.run_at_ms, attempt, 0, 0, started_ms, timer,
         )  # fmt: skip
-        rows = rows_like(like, ids, self.payloads_of(ids), like.state, worker_ids)
+        rows = rows_from_template(template, ids, self.payloads_of(ids), template.state, worker_ids)
         extra = self.extra
         if extra is not None:
             for row in rows:
@@ -267,24 +269,24 @@ class Block(Struct, gc=False):
             return self.payloads, self.ends
         return packed(self.payloads, self.ends, self._remaining_ranges(self.removed))
 
-    def _remaining_ranges(self, gone: bytearray) -> Iterator[tuple[int, int]]:
+    def _remaining_ranges(self, removed: bytearray) -> Iterator[tuple[int, int]]:
         """Yield the (start, end) index ranges of the jobs that are still in the block."""
         end = 0
-        while (start := gone.find(0, end)) >= 0:
-            end = gone.find(1, start)
-            end = len(gone) if end < 0 else end
+        while (start := removed.find(0, end)) >= 0:
+            end = removed.find(1, start)
+            end = len(removed) if end < 0 else end
             yield start, end
 
 
-def cuts(lengths: Sequence[int]) -> list[int]:
+def block_boundaries(lengths: Sequence[int]) -> list[int]:
     """Return the indexes at which to split payloads of these lengths into blocks of bounded
     size."""
     count = len(lengths)
     if count <= BLOCK_JOBS_MAX and sum(lengths) <= BLOCK_BYTES_MAX:
         return [0, count]
     ends = list(accumulate(lengths, initial=0))
-    found = [0]
-    while (at := found[-1]) < count:
-        fitting = bisect_right(ends, ends[at] + BLOCK_BYTES_MAX) - 1
-        found.append(max(min(fitting, at + BLOCK_JOBS_MAX, count), at + 1))
-    return found
+    split_points = [0]
+    while (index := split_points[-1]) < count:
+        fitting = bisect_right(ends, ends[index] + BLOCK_BYTES_MAX) - 1
+        split_points.append(max(min(fitting, index + BLOCK_JOBS_MAX, count), index + 1))
+    return split_points

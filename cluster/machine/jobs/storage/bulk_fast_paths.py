@@ -27,7 +27,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import Undone
 from cluster.machine.effects import UNDONE, Effects, Ended, EndedRun, Finished
 from cluster.machine.jobs import lifecycle, per_job_cost_totals
-from cluster.machine.jobs.dead_letters import DeadJob, columns_of, for_many
+from cluster.machine.jobs.dead_letters import DeadJob, columns_of, expand_dead_columns
 from cluster.machine.jobs.ending.side_data_for_history import needs_lookup
 from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs
@@ -36,7 +36,7 @@ from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.running_jobs import CompletionSummary, Runs
 from cluster.machine.jobs.storage.slices import Slice
-from cluster.machine.jobs.storage.snapshot_columns import spread
+from cluster.machine.jobs.storage.snapshot_columns import column_values
 from cluster.machine.jobs.storage.waiting_job_ranges import Run
 from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE
 from cluster.machine.undo.before_image import BeforeImage, restored_due_ms
@@ -68,21 +68,21 @@ class FastPath(Generic[P, R]):
         """Decorate the plain function, so that it runs only if this fast path declines."""
 
         @wraps(plain)
-        def either(*args: P.args, **kwargs: P.kwargs) -> R:
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
             result = self.attempt(*args, **kwargs)
             return plain(*args, **kwargs) if result is None else result
 
-        return either
+        return wrapper
 
     def with_fallback_in_steps(self, plain: Callable[P, Steps[R]]) -> Callable[P, Steps[R]]:
         """Like `with_fallback`, for a plain function that yields to the event loop."""
 
         @wraps(plain)
-        def either(*args: P.args, **kwargs: P.kwargs) -> Steps[R]:
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> Steps[R]:
             result = self.attempt(*args, **kwargs)
             return (yield from plain(*args, **kwargs)) if result is None else result
 
-        return either
+        return wrapper
 
 
 # -- completing ------------------------------------------------------------------------------------
@@ -116,32 +116,39 @@ def _complete_slices(
     """Complete jobs that are still in slices without creating rows. Returns (spec, timer, count)
     for each slice, or None, with nothing changed, if any job needs individual handling."""
     tables, ids = state.tables, command.job_ids
-    apart = tables.jobs.unordered
-    found = apart.slices_of(ids)
-    if found is None or (command.logs and any(command.logs)) or not may_stay_in_slice(tables, ids):
+    unordered = tables.jobs.unordered
+    slice_runs = unordered.slices_of(ids)
+    if (
+        slice_runs is None
+        or (command.logs and any(command.logs))
+        or not may_stay_in_slice(tables, ids)
+    ):
         return None
-    at = 0
-    for some, count in found:
-        start, at, worker_id = at, at + count, some.like.worker_id
-        by = worker_ids[start:at]
+    index = 0
+    for job_slice, count in slice_runs:
+        start, index, worker_id = index, index + count, job_slice.template.worker_id
+        reporters = worker_ids[start:index]
         if (
-            command.attempts[start:at].count(some.like.attempt) < count
-            or by.count(worker_id) + by.count(0) < count
+            command.attempts[start:index].count(job_slice.template.attempt) < count
+            or reporters.count(worker_id) + reporters.count(0) < count
         ):
             return None
-    at, outputs = 0, command.outputs or ()
-    for some, count in found:
-        start, at = at, at + count
-        part = ids[start:at]
-        holder = tables.workers.get(some.like.worker_id)
-        if holder is not None:
-            holder.end(some, part, is_closed=some.like.id in apart.closed)
-        rate = tables.workers.rates.get(some.like.worker_id)
-        spent = None if rate is None else rate.spent(state.now_ms - some.like.started_ms)
-        ended = EndedRun(some.ended(), part, state.now_ms, outputs[start:at], spent=spent)
+    index, outputs = 0, command.outputs or ()
+    for job_slice, count in slice_runs:
+        start, index = index, index + count
+        part = ids[start:index]
+        worker = tables.workers.get(job_slice.template.worker_id)
+        if worker is not None:
+            worker.end(job_slice, part, is_closed=job_slice.template.id in unordered.closed)
+        rate = tables.workers.rates.get(job_slice.template.worker_id)
+        spent = None if rate is None else rate.spent(state.now_ms - job_slice.template.started_ms)
+        ended = EndedRun(job_slice.ended(), part, state.now_ms, outputs[start:index], spent=spent)
         effects.jobs_finished.add_lazy_run(ended.first(), count, ended)
-    apart.drop_slices(ids, found)
-    return [(some.like.spec_row, some.like.timer, count) for some, count in found]
+    unordered.drop_slices(ids, slice_runs)
+    return [
+        (job_slice.template.spec_row, job_slice.template.timer, count)
+        for job_slice, count in slice_runs
+    ]
 
 
 def _complete_rows(
@@ -151,44 +158,44 @@ def _complete_rows(
     tables, ids = state.tables, command.job_ids
     rows = tables.jobs.part_holding(ids[0])
     try:  # all rows must be in one page, or the slow path is used
-        jobs, own = [*map(rows.page_of(ids[0]).__getitem__, ids)], {*ids}
+        jobs, id_set = [*map(rows.page_of(ids[0]).__getitem__, ids)], {*ids}
     except KeyError:
         return None
-    if len(own) < len(ids) or has_any(tables.spending, own):
+    if len(id_set) < len(ids) or has_any(tables.spending, id_set):
         return None
     runs: Runs = []
-    places: list[tuple[int, int, int]] = []  # (start, end, worker id)
-    at = 0
+    spans: list[tuple[int, int, int]] = []  # (start, end, worker id)
+    index = 0
     # A comprehension reads attributes in half the time that `attrgetter` takes.
-    shared = [
+    run_keys = [
         (j.spec_row, j.timer, j.worker_id, j.attempt, j.state, j.extra, j.started_ms) for j in jobs
     ]
-    for (spec_row, timer, worker_id, attempt, job_state, extra, _), run in groupby(shared):
-        start, at = at, at + len(list(run))
-        by, count = worker_ids[start:at], at - start
+    for (spec_row, timer, worker_id, attempt, job_state, extra, _), run in groupby(run_keys):
+        start, index = index, index + len(list(run))
+        reporters, count = worker_ids[start:index], index - start
         if (
             extra is not None
             or job_state not in COMPLETE
-            or command.attempts[start:at].count(attempt) < count
-            or by.count(worker_id) + (by.count(0) if worker_id else 0) < count
+            or command.attempts[start:index].count(attempt) < count
+            or reporters.count(worker_id) + (reporters.count(0) if worker_id else 0) < count
         ):
             return None
         runs.append((spec_row, timer, count))
-        places.append((start, at, worker_id))
-    for start, at, worker_id in places:
-        holder = tables.workers.get(worker_id)
-        if holder is not None:  # a zero-length deque consumes the map without a Python loop
-            deque(map(holder.running.pop, ids[start:at], repeat(None)), maxlen=0)
+        spans.append((start, index, worker_id))
+    for start, index, worker_id in spans:
+        worker = tables.workers.get(worker_id)
+        if worker is not None:  # a zero-length deque consumes the map without a Python loop
+            deque(map(worker.running.pop, ids[start:index], repeat(None)), maxlen=0)
     rows.drop(ids)
     for job in jobs:
         job.state = lifecycle.COMPLETED
-    have_needs = has_any(tables.lock_queues.by_job, own) or has_any(tables.job_keys.jobs, own)
+    have_needs = has_any(tables.lock_queues.by_job, id_set) or has_any(tables.job_keys.jobs, id_set)
     needs_of = needs_lookup(tables) if have_needs else None
-    logs, is_paid = command.logs, bool(tables.workers.rates)
+    logs, has_prices = command.logs, bool(tables.workers.rates)
     ended = effects.jobs_finished
-    for start, at, _ in places:
-        ended.note_run(len(ended) + start, at - start)
-    has_details = command.outputs or logs or needs_of is not None or is_paid
+    for start, index, _ in spans:
+        ended.note_run(len(ended) + start, index - start)
+    has_details = command.outputs or logs or needs_of is not None or has_prices
     if not has_details:  # the common case
         ended += map(Finished, jobs, repeat(state.now_ms))
     else:
@@ -202,9 +209,11 @@ def _complete_rows(
             repeat("") if logs is None else [log or "" for log in logs],
             repeat(None) if needs_of is None else map(needs_of, ids),
             repeat(b""),
-            per_job_cost_totals.of_last(tables, jobs, state.now_ms) if is_paid else repeat(None),
+            per_job_cost_totals.attempt_costs(tables, jobs, state.now_ms)
+            if has_prices
+            else repeat(None),
         )
-    return jobs, own, runs, []
+    return jobs, id_set, runs, []
 
 
 # -- cancelling ------------------------------------------------------------------------------------
@@ -216,16 +225,25 @@ def cancel(state: State, command: CancelJobs, effects: Effects) -> list[int] | N
     the time. The state is the same as after `cancel_one`, down to the bytes of the undo log."""
     job_ids, reason = command.job_ids, command.reason
     tables, runs = state.tables, block_runs(state, job_ids)
-    if not runs or (tables.undo_log.writes_to and not _record_for_undo(state, job_ids, runs)):
+    if not runs or (
+        tables.undo_log.current_entry_id and not _record_for_undo(state, job_ids, runs)
+    ):
         return None
     for block, ids in runs:
-        some = block.leave_together(ids)
+        job_slice = block.leave_together(ids)
         state.tables.jobs.take_out(block, ids, None, state.timers)
         tables.count_by_spec(block.spec_row, block.state, -len(ids))
-        some.like.state = after = CANCEL[block.state]
-        effects.jobs_withdrawn += [some.like] * len(ids)
+        job_slice.template.state = next_state = CANCEL[block.state]
+        effects.jobs_withdrawn += [job_slice.template] * len(ids)
         ended = EndedRun(
-            some, ids, state.now_ms, (), after, "cancelled", reason, needs=tables.job_keys.take(ids)
+            job_slice,
+            ids,
+            state.now_ms,
+            (),
+            next_state,
+            "cancelled",
+            reason,
+            needs=tables.job_keys.take(ids),
         )
         effects.jobs_finished.add_lazy_run(ended.first(), len(ids), ended)
     # Queues must become idle in the order of the command, because the oldest idle one is removed.
@@ -240,13 +258,13 @@ def cancel(state: State, command: CancelJobs, effects: Effects) -> list[int] | N
 
 def block_runs(state: State, job_ids: list[int]) -> list[Run]:
     """Locate these jobs in blocks, by ascending id. Returns [] if any needs individual handling."""
-    tables, found, at = state.tables, list[Run](), 0
+    tables, found, index = state.tables, list[Run](), 0
     ids = job_ids[::-1] if job_ids and job_ids[0] > job_ids[-1] else job_ids
-    while at < len(ids):
-        block = tables.jobs.block_of(ids[at])
+    while index < len(ids):
+        block = tables.jobs.block_of(ids[index])
         if block is None or (len(found) + 1) * blocks.BLOCK_JOBS_MIN > len(ids):
             return []
-        run = range(ids[at], ids[at] + len(block.run(ids, at)))
+        run = range(ids[index], ids[index] + len(block.run(ids, index)))
         if (
             (found and run.start < found[-1].ids.stop)
             or not block.is_plain(run)
@@ -255,24 +273,27 @@ def block_runs(state: State, job_ids: list[int]) -> list[Run]:
         ):
             return []
         found.append(Run(block, run))
-        at += len(run)
+        index += len(run)
     return found if state.uses_fast_paths and not have_side_data(tables, ids, keys=False) else []
 
 
 def _record_for_undo(state: State, job_ids: list[int], runs: list[Run]) -> bool:
-    """Record the jobs for undo as `UndoLog.keep_live` does. Returns False if they need several
+    """Record the jobs for undo as `UndoLog.record_live` does. Returns False if they need several
     pages."""
     log = state.tables.undo_log
     payloads = [*chain.from_iterable(block.payloads_of(ids) for block, ids in runs)]
-    if runs[0].ids[0] < log.writes_to < runs[-1].ids[-1] or sum(map(len, payloads)) > PAGE_BYTES:
+    if (
+        runs[0].ids[0] < log.current_entry_id < runs[-1].ids[-1]
+        or sum(map(len, payloads)) > PAGE_BYTES
+    ):
         return False
     if job_ids[0] > job_ids[-1]:
         runs, payloads = runs[::-1], payloads[::-1]
     letters = [DeadJob(block.peek(ids[0]), state.now_ms, "", "") for block, ids in runs]
     for letter, (block, _) in zip(letters, runs, strict=True):
         letter.job.timer = block.timer
-    times = [len(ids) for _, ids in runs]
-    columns = for_many(columns_of(letters), times, job_ids, payloads)
+    counts = [len(ids) for _, ids in runs]
+    columns = expand_dead_columns(columns_of(letters), counts, job_ids, payloads)
     log.write("cancelled", BeforeImage(columns, _needs(state.tables.job_keys.jobs, job_ids)))
     return True
 
@@ -296,19 +317,19 @@ def cancel_rows(
         if job is not None
         and job.extra is None
         and job.state in lifecycle.REASON
-        and job.run_at_ms != lifecycle.FOR_JOBS_MS
+        and job.run_at_ms != lifecycle.BLOCKED_DUE_MS
     ]
-    own = {job.id for job in rows}
-    if cleaning or len(own) < max(len(jobs), BULK_JOBS_MIN) or have_side_data(tables, own):
+    id_set = {job.id for job in rows}
+    if cleaning or len(id_set) < max(len(jobs), BULK_JOBS_MIN) or have_side_data(tables, id_set):
         return None
-    home, ids = tables.jobs.part_holding(rows[0].id), [job.id for job in rows]
-    if not state.uses_fast_paths or not home.page_of(ids[0]).keys() >= own:
+    table_part, ids = tables.jobs.part_holding(rows[0].id), [job.id for job in rows]
+    if not state.uses_fast_paths or not table_part.page_of(ids[0]).keys() >= id_set:
         return None
-    home.drop(ids)
-    at = 0
+    table_part.drop(ids)
+    index = 0
     for _, run in groupby([(id(job.spec_row), job.state, id(job.timer)) for job in rows]):
-        first, count = rows[at], len(list(run))
-        at += count
+        first, count = rows[index], len(list(run))
+        index += count
         if first.timer is not None:
             state.timers.drop(first.timer, count)
         tables.count_by_spec(first.spec_row, first.state, -count)
@@ -335,7 +356,7 @@ def restore(
         return None
     for run in runs:
         lengths = [*map(len, run.payloads)]
-        for start, end in pairwise(blocks.cuts(lengths)):
+        for start, end in pairwise(blocks.block_boundaries(lengths)):
             part = run._replace(ids=run.ids[start:end], payloads=run.payloads[start:end])
             block = _restore_block(state, part, lengths[start:end], effects)
             _report_undone(block, part, before_image.letters.finished_ms[0], effects)
@@ -351,7 +372,7 @@ def restore(
     return Undone(ids, [0] * len(ids))
 
 
-class _Cancelled(NamedTuple):
+class _CancelledRun(NamedTuple):
     """Jobs with consecutive ids that differ only in their payloads and keys."""
 
     ids: range
@@ -361,7 +382,7 @@ class _Cancelled(NamedTuple):
     run_at_ms: int
 
 
-def cancelled_runs(state: State, before_image: BeforeImage) -> list[_Cancelled]:
+def cancelled_runs(state: State, before_image: BeforeImage) -> list[_CancelledRun]:
     """Group a page's jobs into runs, by id. Return [] if any needs the plain path."""
     tables, jobs = state.tables, before_image.letters.jobs
     count = len(jobs.ids)
@@ -374,51 +395,57 @@ def cancelled_runs(state: State, before_image: BeforeImage) -> list[_Cancelled]:
     order = slice(None, None, -1 if jobs.ids[0] > jobs.ids[-1] else 1)
     ids, payloads = jobs.ids[order], jobs.payloads[order]
     shared = (jobs.specs, jobs.states, jobs.created_ms, jobs.run_at_ms)
-    columns = [[*spread(column, count)][order] for column in shared]
-    found, at = list[_Cancelled](), 0
+    columns = [[*column_values(column, count)][order] for column in shared]
+    found, index = list[_CancelledRun](), 0
     # Consecutive ids have the same difference between id and index.
-    for (_, spec, was, created_ms, run_at_ms), like in groupby(
+    for (_, spec, job_state, created_ms, run_at_ms), group in groupby(
         zip(map(sub, ids, range(count)), *columns, strict=True)
     ):
-        run = range(ids[at], ids[at] + len([*like]))
+        run = range(ids[index], ids[index] + len([*group]))
         if (
             (len(found) + 1) * blocks.BLOCK_JOBS_MIN > count
             or (found and run.start < found[-1].ids.stop)
-            or was not in (lifecycle.READY, lifecycle.SCHEDULED)
-            or run_at_ms == lifecycle.FOR_JOBS_MS
+            or job_state not in (lifecycle.READY, lifecycle.SCHEDULED)
+            or run_at_ms == lifecycle.BLOCKED_DUE_MS
             or not tables.jobs.is_free(run)
         ):
             return []
-        some = payloads[at : at + len(run)]
-        found.append(_Cancelled(run, some, before_image.letters.specs[spec], created_ms, run_at_ms))
-        at += len(run)
+        run_payloads = payloads[index : index + len(run)]
+        found.append(
+            _CancelledRun(
+                run, run_payloads, before_image.letters.specs[spec], created_ms, run_at_ms
+            )
+        )
+        index += len(run)
     return [] if has_any(tables.dead, ids) or has_any(tables.stopping.by_job, ids) else found
 
 
-def _restore_block(state: State, run: _Cancelled, lengths: list[int], effects: Effects) -> Block:
+def _restore_block(state: State, run: _CancelledRun, lengths: list[int], effects: Effects) -> Block:
     tables, count, due_ms = state.tables, len(run.ids), restored_due_ms(state, run.run_at_ms)
-    waiting = lifecycle.SCHEDULED if due_ms > state.now_ms else lifecycle.READY
+    job_state = lifecycle.SCHEDULED if due_ms > state.now_ms else lifecycle.READY
     spec_row = tables.intern_spec(run.spec)
     spec_row.jobs += count
-    tables.count_by_spec(spec_row, waiting, count)
+    tables.count_by_spec(spec_row, job_state, count)
     block = Block(
-        run.ids.start, spec_row, b"".join(run.payloads), slices.ends_of(lengths), waiting,
+        run.ids.start, spec_row, b"".join(run.payloads), slices.offsets_of(lengths), job_state,
         run.created_ms, due_ms, count, count,
     )  # fmt: skip
     tables.jobs.add_block(block)
-    if waiting == lifecycle.READY:
+    if job_state == lifecycle.READY:
         effects.jobs_ready.append(block)
     else:
         block.timer = state.timers.add(due_ms, BLOCK_DUE, [block.id])
     return block
 
 
-def _report_undone(block: Block, run: _Cancelled, finished_ms: int, effects: Effects) -> None:
+def _report_undone(block: Block, run: _CancelledRun, finished_ms: int, effects: Effects) -> None:
     """Report in the effects that the cancellation of these jobs was undone."""
-    was = lifecycle.CANCELLED
-    like = Job(block.id, block.spec_row, run.payloads[0], was, run.created_ms, run.run_at_ms)
-    some = Slice(like, block.payloads, block.ends, 0, 0, 0)
-    ended = EndedRun(some, run.ids, finished_ms, (), was, UNDONE)
+    job_state = lifecycle.CANCELLED
+    template = Job(
+        block.id, block.spec_row, run.payloads[0], job_state, run.created_ms, run.run_at_ms
+    )
+    job_slice = Slice(template, block.payloads, block.ends, 0, 0, 0)
+    ended = EndedRun(job_slice, run.ids, finished_ms, (), job_state, UNDONE)
     if not isinstance(effects.jobs_undone, Ended):  # Most batches need only a plain list.
         effects.jobs_undone = Ended(effects.jobs_undone)
     effects.jobs_undone.add_lazy_run(ended.first(), block.live, ended)
@@ -433,40 +460,40 @@ def restore_rows(
         return None
     tables, jobs = state.tables, [letter.job for letter in letters]
     ids = [job.id for job in jobs]
-    own = {*ids}
+    id_set = {*ids}
     if (
         side_data.before_image.has_more
         or side_data.before_image.needs
         or any(
             job.extra is not None
             or job.state not in lifecycle.REASON
-            or job.run_at_ms == lifecycle.FOR_JOBS_MS
+            or job.run_at_ms == lifecycle.BLOCKED_DUE_MS
             for job in jobs
         )
         or any(tables.jobs.row_of_each(ids))
-        or has_any(tables.dead, own)
-        or has_any(tables.stopping.by_job, own)
+        or has_any(tables.dead, id_set)
+        or has_any(tables.stopping.by_job, id_set)
     ):
         return None
-    now_ms, at = state.now_ms, 0
+    now_ms, index = state.now_ms, 0
     for _, run in groupby([(id(job.spec_row), job.run_at_ms) for job in jobs]):
-        some = jobs[at : at + len(list(run))]
-        at += len(some)
+        run_jobs = jobs[index : index + len(list(run))]
+        index += len(run_jobs)
         spec_row, due_ms = (
-            tables.intern_spec(some[0].spec_row.spec),
-            restored_due_ms(state, some[0].run_at_ms),
+            tables.intern_spec(run_jobs[0].spec_row.spec),
+            restored_due_ms(state, run_jobs[0].run_at_ms),
         )
-        spec_row.jobs += len(some)
-        timer, after = None, lifecycle.READY
+        spec_row.jobs += len(run_jobs)
+        timer, next_state = None, lifecycle.READY
         if due_ms > now_ms:
-            timer = state.timers.add(due_ms, DUE, [job.id for job in some])
-            after = lifecycle.SCHEDULED
-        for job in some:
-            job.spec_row, job.state, job.timer = spec_row, after, timer
+            timer = state.timers.add(due_ms, DUE, [job.id for job in run_jobs])
+            next_state = lifecycle.SCHEDULED
+        for job in run_jobs:
+            job.spec_row, job.state, job.timer = spec_row, next_state, timer
             job.run_at_ms, job.worker_id, job.started_ms = due_ms, 0, 0
-        tables.count_by_spec(spec_row, after, len(some))
+        tables.count_by_spec(spec_row, next_state, len(run_jobs))
         if timer is None:
-            effects.jobs_ready += some
+            effects.jobs_ready += run_jobs
     tables.jobs.unordered.put_run(ids, jobs)
     state.totals.submitted += len(jobs)
     state.totals.uncancelled += len(jobs)

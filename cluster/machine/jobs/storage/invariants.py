@@ -44,16 +44,16 @@ def _check_rows(state: State) -> None:
 
 
 def _check_slices(jobs: JobTable) -> None:
-    places: list[object] = [
+    entries: list[object] = [
         *chain.from_iterable(map(dict.values, jobs.unordered.by_number.values()))
     ]
-    slices = {id(place): place for place in places if isinstance(place, Slice)}
-    counts = Counter(id(place) for place in places if isinstance(place, Slice))
+    slices = {id(entry): entry for entry in entries if isinstance(entry, Slice)}
+    counts = Counter(id(entry) for entry in entries if isinstance(entry, Slice))
     assert jobs.unordered.in_slices == counts.total(), "jobs in slices"
-    for some in slices.values():
-        name = f"slice {some.like.id}"
-        assert some.left == counts[id(some)], f"{name}: counts {some.left}"
-        assert some.left > some.packed // PACK_FACTOR, f"{name}: was not compacted"
+    for job_slice in slices.values():
+        name = f"slice {job_slice.template.id}"
+        assert job_slice.left == counts[id(job_slice)], f"{name}: counts {job_slice.left}"
+        assert job_slice.left > job_slice.packed // PACK_FACTOR, f"{name}: was not compacted"
 
 
 def _check_blocks(state: State, check_extra: CheckExtra) -> None:

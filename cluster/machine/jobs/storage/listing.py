@@ -13,7 +13,7 @@ from heapq import merge
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.table import JobTable
@@ -29,22 +29,22 @@ PORTION = 1_000
 SCANNED_MAX = 10_000  # rows that may be scanned without yielding
 
 
-class Kinds:
+class MatchingSpecs:
     """The specs of live jobs that match a filter. Every job may have its own spec, so `scan` scans
     them in chunks, and `latest` adds those that were created since."""
 
-    def __init__(self, state: State, wanted: JobFilter) -> None:
+    def __init__(self, state: State, job_filter: JobFilter) -> None:
         self._tables = state.tables
-        self._wanted = wanted
-        self._is_any = wanted.queues is None and not (
-            wanted.queue or wanted.name or wanted.tag or wanted.tags
+        self._filter = job_filter
+        self._matches_all = job_filter.queues is None and not (
+            job_filter.queue or job_filter.name or job_filter.tag or job_filter.tags
         )
-        self._fitting: list[SpecRow] = []
+        self._matching: list[SpecRow] = []
         # The newest scanned specs by id(). Keeping them alive prevents the reuse of those ids.
         self._newest: dict[int, SpecRow] = {}
 
     def scan(self) -> Generator[None, None, None]:
-        rows = [] if self._is_any else list(self._tables.specs.values())
+        rows = [] if self._matches_all else list(self._tables.specs.values())
         for start in range(0, len(rows), PORTION):
             self._add(rows[start : start + PORTION])
             yield
@@ -55,35 +55,35 @@ class Kinds:
     def _add(self, rows: list[SpecRow]) -> None:
         """Add the matching specs. This inlines `JobFilter.matches_spec`, because a call per spec is
         too slow."""
-        wanted, tables = self._wanted, self._tables
-        if wanted.queue:
-            queue = tables.queues.get(wanted.queue)
+        job_filter, tables = self._filter, self._tables
+        if job_filter.queue:
+            queue = tables.queues.get(job_filter.queue)
             rows = [row for row in rows if row.queue is queue]
-        if wanted.queues is not None:
-            rows = [row for row in rows if wanted.queues.have(row.queue.name)]
-        if wanted.name:
-            task = tables.task_names.get(wanted.name)
+        if job_filter.queues is not None:
+            rows = [row for row in rows if job_filter.queues.includes(row.queue.name)]
+        if job_filter.name:
+            task = tables.task_names.get(job_filter.name)
             rows = [row for row in rows if row.task is task]
-        if wanted.tag:
-            rows = [row for row in rows if wanted.tag in row.spec.tags]
-        if wanted.tags:
-            rows = [row for row in rows if not wanted.tags.isdisjoint(row.spec.tags)]
-        self._fitting += rows
+        if job_filter.tag:
+            rows = [row for row in rows if job_filter.tag in row.spec.tags]
+        if job_filter.tags:
+            rows = [row for row in rows if not job_filter.tags.isdisjoint(row.spec.tags)]
+        self._matching += rows
 
     def latest(self, state: State) -> list[SpecRow] | None:
         """Return the matching specs, including new ones, or None if the filter matches every
         spec."""
-        if self._is_any:
+        if self._matches_all:
             return None
         if state.tables is not self._tables:  # a snapshot has replaced the state
-            return Kinds(state, self._wanted).latest(state)
+            return MatchingSpecs(state, self._filter).latest(state)
         specs, newest = self._tables.specs, self._newest
         newer = list(takewhile(lambda row: id(row) not in newest, reversed(specs.values())))
         if len(newer) == len(specs):  # no scanned spec is left as a marker, so start over
-            self._fitting = []
+            self._matching = []
         self._add(newer)
         newest.update({id(row): row for row in newer[:PORTION]})
-        return self._fitting
+        return self._matching
 
 
 def running(tables: Tables, spec_rows: list[SpecRow] | None) -> list[int]:
@@ -91,30 +91,30 @@ def running(tables: Tables, spec_rows: list[SpecRow] | None) -> list[int]:
     ids = [job_id for worker in tables.workers.values() for job_id in worker.running]
     if spec_rows is None:
         return ids
-    rows, known = tables.jobs, {id(row) for row in spec_rows}
-    return [job_id for job_id in ids if id(rows[job_id].spec_row) in known]
+    rows, spec_ids = tables.jobs, {id(row) for row in spec_rows}
+    return [job_id for job_id in ids if id(rows[job_id].spec_row) in spec_ids]
 
 
 def job_ids(
     state: State,
-    wanted: JobFilter,
+    job_filter: JobFilter,
     before_id: int,
     limit: int,
-    kinds: Kinds | None = None,
+    matching_specs: MatchingSpecs | None = None,
     scan_limit: int | None = SCANNED_MAX,
 ) -> list[int] | None:
     """Return matching live job ids below `before_id` (0: no bound), newest first. Returns None if
     more than `scan_limit` rows would have to be scanned; use `job_ids_in_steps` then."""
-    tables, states = state.tables, wanted.live_states()
+    tables, states = state.tables, job_filter.live_states()
     if not states:
         return []
-    if wanted.notes is not None:
+    if job_filter.notes is not None:
         if scan_limit is not None and len(tables.job_notes) > scan_limit:
             return None
-        return at_once(job_ids_in_steps(state, wanted, before_id, limit, kinds))
+        return run_to_end(job_ids_in_steps(state, job_filter, before_id, limit, matching_specs))
     if scan_limit is not None and len(tables.jobs.unordered) > scan_limit:
         return None
-    fitting = (kinds or Kinds(state, wanted)).latest(state)
+    spec_rows = (matching_specs or MatchingSpecs(state, job_filter)).latest(state)
     top = min(before_id or state.next_job_id, state.next_job_id)
     if states == {lifecycle.RUNNING}:
         if (
@@ -122,30 +122,39 @@ def job_ids(
             and sum(len(row.running) for row in tables.workers.values()) > scan_limit
         ):
             return None
-        ids = (i for i in sorted(running(tables, fitting), reverse=True) if i < top)
+        ids = (i for i in sorted(running(tables, spec_rows), reverse=True) if i < top)
         return list(islice(ids, limit))
-    listing = Listing(tables.jobs, fitting, states, scan_limit)
+    listing = Listing(tables.jobs, spec_rows, states, scan_limit)
     found = list(islice(listing.below(top, state.next_job_id), limit))
-    return None if listing.is_cut else found
+    return None if listing.is_truncated else found
 
 
 def job_ids_in_steps(
-    state: State, wanted: JobFilter, before_id: int, limit: int, kinds: Kinds | None
+    state: State,
+    job_filter: JobFilter,
+    before_id: int,
+    limit: int,
+    matching_specs: MatchingSpecs | None,
 ) -> Generator[None, None, list[int]]:
     """Find job ids like `job_ids`, but yield instead of giving up. Some may no longer match by the
     end."""
-    fitting = (kinds or Kinds(state, wanted)).latest(
+    spec_rows = (matching_specs or MatchingSpecs(state, job_filter)).latest(
         state
     )  # kept alive here, because `Listing` refers to them by id()
     top = min(before_id or state.next_job_id, state.next_job_id)
-    listing = Listing(state.tables.jobs, fitting, wanted.live_states())
-    if wanted.notes is not None:
-        return (yield from listing.among(state.tables.job_notes.fitting(wanted.notes, top), limit))
+    listing = Listing(state.tables.jobs, spec_rows, job_filter.live_states())
+    if job_filter.notes is not None:
+        return (
+            yield from listing.among(
+                state.tables.job_notes.matching_ids(job_filter.notes, top), limit
+            )
+        )
     return (yield from listing.in_steps(top, limit))
 
 
 class Listing:
-    """A scan of the job table for jobs in `states` whose spec is in `kinds` (None: any spec)."""
+    """A scan of the job table for jobs in `states` whose spec is in `spec_rows` (None: any
+    spec)."""
 
     def __init__(
         self,
@@ -154,22 +163,22 @@ class Listing:
         states: Collection[int],
         scan_limit: int | None = None,
     ) -> None:
-        """Set up the search. `scan_limit` limits how many of the ordered rows are scanned. `is_cut`
-        is set if there are more."""
-        self.is_cut = False
+        """Set up the search. `scan_limit` limits how many of the ordered rows are scanned.
+        `is_truncated` is set if there are more."""
+        self.is_truncated = False
         self._scan_limit = scan_limit
         self._jobs = jobs
-        self._kinds = None if spec_rows is None else {id(row) for row in spec_rows}
+        self._spec_ids = None if spec_rows is None else {id(row) for row in spec_rows}
         self._states = states
         # The numbers of jobs with these specs that remain to be found in rows and in blocks.
         self._remaining_in_rows, self._remaining_in_blocks = (
             len(jobs) - jobs.in_blocks,
             jobs.in_blocks,
         )
-        if self._kinds is not None:
+        if self._spec_ids is not None:
             blocks = jobs.blocks.values()
             self._remaining_in_blocks = sum(
-                [block.live for block in blocks if id(block.spec_row) in self._kinds]
+                [block.live for block in blocks if id(block.spec_row) in self._spec_ids]
             )
             self._remaining_in_rows = (
                 sum([row.jobs for row in spec_rows or ()]) - self._remaining_in_blocks
@@ -177,26 +186,26 @@ class Listing:
 
     def below(self, top: int, next_id: int) -> Iterator[int]:
         """Iterate over the matching ids below `top`, in descending order."""
-        apart = self._unordered(top)
-        return merge(self._rows(top, next_id), apart, self._in_blocks(top), reverse=True)
+        unordered_ids = self._unordered(top)
+        return merge(self._rows(top, next_id), unordered_ids, self._in_blocks(top), reverse=True)
 
     def _unordered(self, top: int) -> list[int]:
-        kinds = self._kinds
+        spec_ids = self._spec_ids
         rows = [
             row
             for row in self._jobs.unordered.values()
-            if (kinds is None or id(row.spec_row) in kinds) and row.id < top
+            if (spec_ids is None or id(row.spec_row) in spec_ids) and row.id < top
         ]
         self._remaining_in_rows -= len(rows)
         return sorted([row.id for row in rows if row.state in self._states], reverse=True)
 
     def _rows(self, top: int, next_id: int) -> Iterator[int]:
-        rows, kinds, states = self._jobs.rows, self._kinds, self._states
+        rows, spec_ids, states = self._jobs.rows, self._spec_ids, self._states
         for job_id in self._row_ids(top, next_id):
             if self._remaining_in_rows <= 0:
                 return
             row = rows[job_id]
-            if kinds is None or id(row.spec_row) in kinds:
+            if spec_ids is None or id(row.spec_row) in spec_ids:
                 self._remaining_in_rows -= 1
                 if row.state in states:
                     yield job_id
@@ -208,7 +217,7 @@ class Listing:
             yield from (job_id for job_id in range(top - 1, bottom, -1) if job_id in rows)
             top = bottom + 1
         yield from (job_id for job_id in islice(reversed(rows), self._scan_limit) if job_id < top)
-        self.is_cut = self._scan_limit is not None and len(rows) > self._scan_limit
+        self.is_truncated = self._scan_limit is not None and len(rows) > self._scan_limit
 
     def _in_blocks(self, top: int) -> Iterator[int]:
         blocks = self._jobs.blocks
@@ -216,7 +225,7 @@ class Listing:
             if self._remaining_in_blocks <= 0:
                 return
             block = blocks[first]
-            if self._kinds is None or id(block.spec_row) in self._kinds:
+            if self._spec_ids is None or id(block.spec_row) in self._spec_ids:
                 self._remaining_in_blocks -= block.live
                 if block.state in self._states:
                     yield from reversed([*takewhile(top.__gt__, block.ids())])
@@ -226,67 +235,71 @@ class Listing:
         between chunks. Jobs may move from blocks to `unordered` during a yield, so blocks are
         scanned first."""
         are_all_in_blocks = self._remaining_in_rows <= 0
-        found, least = list(islice(self._in_blocks(top), limit)), 0
+        found, lowest_id = list(islice(self._in_blocks(top), limit)), 0
         if are_all_in_blocks:
             return found
         yield
-        apart = list(self._jobs.unordered)
-        for start in range(0, len(apart), PORTION):
-            found += self._fitting(i for i in apart[start : start + PORTION] if least <= i < top)
+        unordered_ids = list(self._jobs.unordered)
+        for start in range(0, len(unordered_ids), PORTION):
+            found += self._matching_ids(
+                i for i in unordered_ids[start : start + PORTION] if lowest_id <= i < top
+            )
             if len(found) > 2 * limit + PORTION:
                 found = sorted(found)[-limit:]
-                least = found[0]
+                lowest_id = found[0]
             yield
         rows, count = list(self._jobs.rows), 0
         for end in range(bisect_left(rows, top), 0, -PORTION):
-            some = self._fitting(rows[max(end - PORTION, 0) : end])
-            found += some
-            count += len(some)
+            matches = self._matching_ids(rows[max(end - PORTION, 0) : end])
+            found += matches
+            count += len(matches)
             if count >= limit:
                 break
             yield
         return sorted(found, reverse=True)[:limit]
 
-    def among(self, portions: Iterable[list[int]], limit: int) -> Generator[None, None, list[int]]:
+    def among(self, chunks: Iterable[list[int]], limit: int) -> Generator[None, None, list[int]]:
         """Return the first `limit` matches among these chunks of ordered ids."""
         found: list[int] = []
-        for ids in portions:
-            found += self._fitting(ids, self._jobs.get)
+        for ids in chunks:
+            found += self._matching_ids(ids, self._jobs.get)
             if len(found) >= limit:
                 break
             yield
         return found[:limit]
 
-    def _fitting(
+    def _matching_ids(
         self, ids: Iterable[int], row_of: Callable[[int], Job | None] | None = None
     ) -> list[int]:
         """Return the matching ids. Jobs in blocks are found only with a `row_of` that covers
         blocks."""
-        kinds, states, row_of = self._kinds, self._states, row_of or self._jobs.row
+        spec_ids, states, row_of = self._spec_ids, self._states, row_of or self._jobs.row
         return [
             row.id
             for row in map(row_of, ids)
             if row is not None
             and row.state in states
-            and (kinds is None or id(row.spec_row) in kinds)
+            and (spec_ids is None or id(row.spec_row) in spec_ids)
         ]
 
 
-def still_fitting(state: State, ids: Iterable[int], wanted: JobFilter) -> list[int]:
+def still_matching(state: State, ids: Iterable[int], job_filter: JobFilter) -> list[int]:
     """Return the given ids whose jobs are live and match. Jobs in blocks are checked without
     rows."""
-    jobs, found, like = state.tables.jobs, list[int](), range(0)
-    fits = False  # the result for all ids in `like`
+    jobs, found, similar_ids = state.tables.jobs, list[int](), range(0)
+    matches = False  # the result for all ids in `similar_ids`
     for job_id in ids:
-        if job_id not in like:
+        if job_id not in similar_ids:
             job = jobs.find(job_id)
-            like = job.around(job_id) if isinstance(job, Block) else range(0)
-            fits = job is not None and _fits(job, wanted)
-        if fits:
+            similar_ids = job.around(job_id) if isinstance(job, Block) else range(0)
+            matches = job is not None and _matches(job, job_filter)
+        if matches:
             found.append(job_id)
     return found
 
 
-def _fits(job: Job | Block, wanted: JobFilter) -> bool:
+def _matches(job: Job | Block, job_filter: JobFilter) -> bool:
     schedule_id = job.extra.schedule_id if job.extra is not None else ""
-    return wanted.matches(job.state, job.spec_row.spec) and wanted.fits(job.created_ms, schedule_id)
+    return job_filter.matches(job.state, job.spec_row.spec) and job_filter.fits(
+        job.created_ms, schedule_id
+    )

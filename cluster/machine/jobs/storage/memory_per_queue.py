@@ -10,26 +10,26 @@ from cluster.machine.base.dict_with_sorted_index import Search
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
-PORTION = 500
+CHUNK_SIZE = 500
 ROW_BYTES = 400  # per job, without its payload
 
 
 def backlogs(state: State) -> Search[Counter[str]]:
     """Return the estimated bytes per queue, including dead letters. It yields between chunks."""
-    found, jobs, dead = Counter[str](), state.tables.jobs, state.tables.dead
-    for place, block in enumerate(list(jobs.blocks.values()), 1):
-        found[block.spec_row.queue.name] += len(block.payloads)
-        if not place % PORTION:
+    bytes_by_queue, jobs, dead = Counter[str](), state.tables.jobs, state.tables.dead
+    for count, block in enumerate(list(jobs.blocks.values()), 1):
+        bytes_by_queue[block.spec_row.queue.name] += len(block.payloads)
+        if not count % CHUNK_SIZE:
             yield
     ids = [*jobs.rows, *jobs.unordered]
-    for start in range(0, len(ids), PORTION):
-        for job in jobs.rows_of(ids[start : start + PORTION]):
-            found[job.spec_row.queue.name] += ROW_BYTES + len(job.payload)
+    for start in range(0, len(ids), CHUNK_SIZE):
+        for job in jobs.rows_of(ids[start : start + CHUNK_SIZE]):
+            bytes_by_queue[job.spec_row.queue.name] += ROW_BYTES + len(job.payload)
         yield
     ids = list(dead)
-    for start in range(0, len(ids), PORTION):
-        for letter in filter(None, map(dead.get, ids[start : start + PORTION])):
+    for start in range(0, len(ids), CHUNK_SIZE):
+        for letter in filter(None, map(dead.get, ids[start : start + CHUNK_SIZE])):
             size = len(letter.job.payload) + len(letter.log) + len(letter.error_message)
-            found[letter.job.spec_row.spec.queue] += ROW_BYTES + size
+            bytes_by_queue[letter.job.spec_row.spec.queue] += ROW_BYTES + size
         yield
-    return found
+    return bytes_by_queue

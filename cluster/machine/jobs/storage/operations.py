@@ -25,27 +25,32 @@ ROW_COST = 2  # The cost of changing one job on its own, in the unit of `cancel_
 WAKE = lifecycle.transitions("due")
 
 
-def create(state: State, like: Job, payloads: list[bytes], effects: Effects) -> list[JobEntry]:
-    """Store new jobs that equal `like` except for id and payload, and return their entries. They go
-    into blocks of bounded size. A remainder, or jobs with large payloads, become rows."""
-    jobs, spec_row, made = state.tables.jobs, like.spec_row, list[JobEntry]()
-    shared, lengths = (like.state, like.created_ms, like.run_at_ms), [*map(len, payloads)]
-    for start, end in pairwise(blocks.cuts(lengths)):
-        ids, chunk = range(like.id + start, like.id + end), payloads[start:end]
+def create(state: State, template: Job, payloads: list[bytes], effects: Effects) -> list[JobEntry]:
+    """Store new jobs that equal `template` except for id and payload, and return their entries.
+    They go into blocks of bounded size. A remainder, or jobs with large payloads, become rows."""
+    jobs, spec_row, entries = state.tables.jobs, template.spec_row, list[JobEntry]()
+    shared, lengths = (
+        (template.state, template.created_ms, template.run_at_ms),
+        [*map(len, payloads)],
+    )
+    for start, end in pairwise(blocks.block_boundaries(lengths)):
+        ids, chunk = range(template.id + start, template.id + end), payloads[start:end]
         if len(ids) >= blocks.BLOCK_JOBS_MIN:
             if state.uses_fast_paths:
-                ends = slices.ends_of(lengths[start:end])
+                ends = slices.offsets_of(lengths[start:end])
                 block = Block(ids[0], spec_row, b"".join(chunk), ends, *shared, len(ids), len(ids))
                 jobs.add_block(block)
-                made.append(block)
+                entries.append(block)
                 continue
-            if like.state == lifecycle.READY:
-                at = len(effects.jobs_ready) + len(made)
-                state.ready_in_bulk.update(range(at, at + len(ids)))
-        rows = [Job(job_id, spec_row, text, *shared) for job_id, text in enumerate(chunk, ids[0])]
+            if template.state == lifecycle.READY:
+                index = len(effects.jobs_ready) + len(entries)
+                state.ready_in_bulk.update(range(index, index + len(ids)))
+        rows = [
+            Job(job_id, spec_row, payload, *shared) for job_id, payload in enumerate(chunk, ids[0])
+        ]
         jobs.add_all(ids, rows)
-        made += rows
-    return made
+        entries += rows
+    return entries
 
 
 def ready_individually(state: State, effects: Effects, start: int) -> list[int]:
@@ -55,15 +60,15 @@ def ready_individually(state: State, effects: Effects, start: int) -> list[int]:
     therefore records the positions of rows that would have been a block in `ready_in_bulk`."""
     return [
         entry.id
-        for at, entry in enumerate(effects.jobs_ready[start:], start)
-        if isinstance(entry, Job) and not entry.attempt and at not in state.ready_in_bulk
+        for index, entry in enumerate(effects.jobs_ready[start:], start)
+        if isinstance(entry, Job) and not entry.attempt and index not in state.ready_in_bulk
     ]
 
 
-def delay(state: State, due_ms: int, made: Sequence[JobEntry]) -> None:
+def delay(state: State, due_ms: int, entries: Sequence[JobEntry]) -> None:
     """Add the due timers of new jobs: one for all rows and one for all blocks."""
     for kind, type_ in ((DUE, Job), (BLOCK_DUE, Block)):
-        members = [entry for entry in made if isinstance(entry, type_)]
+        members = [entry for entry in entries if isinstance(entry, type_)]
         if members:
             timer = state.timers.add(due_ms, kind, [entry.id for entry in members])
             for entry in members:
@@ -146,7 +151,7 @@ def release(state: State, job: Job, counted_as: int) -> None:
     """Release the worker, timers and counters of a discarded job that is not in the table."""
     tables = state.tables
     if counted_as == lifecycle.RUNNING:
-        state.leave_worker(job)
+        state.release_worker(job)
     state.timers.release(job)
     if job.extra is not None:
         state.timers.release_extra(job.extra)

@@ -35,19 +35,19 @@ class RunningJobs(Struct, kw_only=True, gc=False):
         """The attempt number of each running job, in the order of assignment."""
         if self.slices:
             slices, self.slices = self.slices, {}
-            for some in slices.values():
-                self.attempts.update(dict.fromkeys(some.ids_after, some.like.attempt))
+            for job_slice in slices.values():
+                self.attempts.update(dict.fromkeys(job_slice.ids_after, job_slice.template.attempt))
         return self.attempts
 
-    def end(self, some: Slice, ids: Sequence[int], *, is_closed: bool) -> None:
+    def end(self, job_slice: Slice, ids: Sequence[int], *, is_closed: bool) -> None:
         """Remove finished jobs of a slice. If the slice is closed, they are its first remaining
         jobs."""
-        if some.like.id not in self.slices:
+        if job_slice.template.id not in self.slices:
             deque(map(self.attempts.pop, ids, repeat(None)), maxlen=0)
         elif not is_closed:
             deque(map(self.running.pop, ids, repeat(None)), maxlen=0)
-        elif len(ids) == some.left:
-            del self.slices[some.like.id]
+        elif len(ids) == job_slice.left:
+            del self.slices[job_slice.template.id]
 
 
 class StartedJobs(Struct, gc=False):
@@ -58,22 +58,32 @@ class StartedJobs(Struct, gc=False):
 
     def rows(self) -> list[Job]:
         """Build a temporary row for each job."""
-        return [job for some in self.slices for job in some.rows(some.ids, RUNNING)]
+        return [job for job_slice in self.slices for job in job_slice.rows(job_slice.ids, RUNNING)]
 
     def columns(self, jobs_min: int) -> tuple[list[Columns], list[Job]]:
         """Return columns for each spec that has at least `jobs_min` jobs, and rows for the rest."""
-        kinds: dict[int, list[Slice]] = {}
-        for some in self.slices:
-            kinds.setdefault(id(some.like.spec_row), []).append(some)
-        many = {at: of for at, of in kinds.items() if sum([len(s.ids) for s in of]) >= jobs_min}
-        ungrouped = [some for some in self.slices if id(some.like.spec_row) not in many]
-        return [*map(_columns, many.values())], StartedJobs(ungrouped).rows() if ungrouped else []
+        by_spec: dict[int, list[Slice]] = {}
+        for job_slice in self.slices:
+            by_spec.setdefault(id(job_slice.template.spec_row), []).append(job_slice)
+        large_groups = {
+            spec_id: group
+            for spec_id, group in by_spec.items()
+            if sum([len(s.ids) for s in group]) >= jobs_min
+        }
+        ungrouped = [
+            job_slice
+            for job_slice in self.slices
+            if id(job_slice.template.spec_row) not in large_groups
+        ]
+        return [*map(_columns, large_groups.values())], StartedJobs(
+            ungrouped
+        ).rows() if ungrouped else []
 
 
 def _columns(same_spec: Sequence[Slice]) -> Columns:
     job_ids, attempts, payloads = list[int](), list[int](), list[bytes]()
-    for some in same_spec:
-        job_ids += some.ids
-        attempts += repeat(some.like.attempt, len(some.ids))
-        payloads += some.payloads_of(some.ids)
-    return same_spec[0].like.spec_row, job_ids, attempts, payloads
+    for job_slice in same_spec:
+        job_ids += job_slice.ids
+        attempts += repeat(job_slice.template.attempt, len(job_slice.ids))
+        payloads += job_slice.payloads_of(job_slice.ids)
+    return same_spec[0].template.spec_row, job_ids, attempts, payloads

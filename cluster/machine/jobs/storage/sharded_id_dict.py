@@ -9,7 +9,7 @@ from operator import is_
 from typing import Any
 
 from cluster.machine.jobs.storage.rows import Job
-from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice, are_neighbours
+from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice, are_consecutive
 
 PAGE_BITS = 16  # 65,536 ids: such a dict grows within 3 ms
 NO_PAGE: Mapping[int, Job] = {}
@@ -81,8 +81,8 @@ class Pages(Mapping[int, Job]):
     def put_all(self, ids: Sequence[int], rows: Sequence[Job]) -> None:
         """Insert many rows in any order."""
         pairs = zip(ids, rows, strict=True)
-        for number, some in groupby(pairs, lambda pair: pair[0] >> PAGE_BITS):
-            self._put(number, some)
+        for number, page_pairs in groupby(pairs, lambda pair: pair[0] >> PAGE_BITS):
+            self._put(number, page_pairs)
 
     def _put(self, number: int, pairs: Iterable[tuple[int, Job]]) -> None:
         page = self.by_number.get(number)
@@ -129,18 +129,20 @@ class UnorderedJobs(Pages):
     jobs end in id order. The jobs of a closed slice have no entries in the pages at all.
     """
 
-    __slots__ = ("_firsts", "closed", "in_slices")
+    __slots__ = ("_closed_by_head", "closed", "in_slices")
 
     def __init__(self) -> None:
         self.closed: dict[int, Slice] = {}  # by the id of their first job
-        self._firsts: dict[int, Slice] = {}  # the closed slices by their first unfinished job
+        self._closed_by_head: dict[
+            int, Slice
+        ] = {}  # the closed slices by their first unfinished job
         super().__init__()
         self.in_slices = 0  # the number of jobs that have no row yet
 
     @property
     def by_number(self) -> dict[int, dict[int, Job]]:
         if self.closed:
-            self._open()
+            self._open_slices()
         return self.pages
 
     def page_of(self, job_id: int) -> Mapping[int, Job]:
@@ -150,21 +152,21 @@ class UnorderedJobs(Pages):
         """Return whether any of these jobs is in this table, without adding page entries for the
         jobs of slices."""
         return super().has_any(ids) or any(
-            first < ids.stop and first + some.left > ids.start
-            for first, some in self._firsts.items()
+            first < ids.stop and first + job_slice.left > ids.start
+            for first, job_slice in self._closed_by_head.items()
         )
 
-    def _open(self) -> None:
-        closed, self.closed, self._firsts = self.closed, {}, {}
-        for some in closed.values():
-            self._count -= some.left
-            places: list[Any] = [some] * some.left
-            self.put_run(some.ids_after, places)
+    def _open_slices(self) -> None:
+        closed, self.closed, self._closed_by_head = self.closed, {}, {}
+        for job_slice in closed.values():
+            self._count -= job_slice.left
+            entries: list[Any] = [job_slice] * job_slice.left
+            self.put_run(job_slice.ids_after, entries)
 
     def __getitem__(self, job_id: int) -> Job:
-        some: Any = super().__getitem__(job_id)
-        if type(some) is Slice:
-            self._materialise(some)
+        entry: Any = super().__getitem__(job_id)
+        if type(entry) is Slice:
+            self._materialise(entry)
         return super().__getitem__(job_id)
 
     def values(self) -> ValuesView[Job]:
@@ -172,14 +174,14 @@ class UnorderedJobs(Pages):
             self.make_rows([*page])
         return super().values()
 
-    def put_slice(self, some: Slice) -> None:
+    def put_slice(self, job_slice: Slice) -> None:
         """Add a slice of jobs that have just started. It is *closed*: its jobs get no individual
         entries in the pages yet."""
-        self.closed[some.like.id] = self._firsts[some.like.id] = some
-        self._count += some.left
-        self.in_slices += some.left
+        self.closed[job_slice.template.id] = self._closed_by_head[job_slice.template.id] = job_slice
+        self._count += job_slice.left
+        self.in_slices += job_slice.left
 
-    def places_of(self, ids: Sequence[int]) -> Iterator[Any]:
+    def entries_of(self, ids: Sequence[int]) -> Iterator[Any]:
         """Yield each job's row or slice, or None if the job has no entry in the pages, as in a
         closed slice. Only the page of the first id is searched."""
         return map(self.pages.get(ids[0] >> PAGE_BITS, NO_PAGE).get, ids)
@@ -187,22 +189,24 @@ class UnorderedJobs(Pages):
     def slices_of(self, ids: list[int]) -> list[tuple[Slice, int]] | None:
         """Return the slices of these jobs, each with its number of consecutive ids. Returns None if
         any job has a row, is absent or is listed twice."""
-        found, at, all_closed = list[tuple[Slice, int]](), 0, True
-        while at < len(ids):
-            first, before = self._firsts.get(ids[at]), at
-            if first is not None:
-                at += min(first.left, len(ids) - at)
-                if any(first is some for some, _ in found) or not are_neighbours(ids[before:at]):
+        found, index, all_closed = list[tuple[Slice, int]](), 0, True
+        while index < len(ids):
+            closed_slice, run_start = self._closed_by_head.get(ids[index]), index
+            if closed_slice is not None:
+                index += min(closed_slice.left, len(ids) - index)
+                if any(closed_slice is job_slice for job_slice, _ in found) or not are_consecutive(
+                    ids[run_start:index]
+                ):
                     return self._slices_of_open(ids)
-                found.append((first, at - before))
+                found.append((closed_slice, index - run_start))
                 continue
             all_closed = False
-            for some, run in groupby(self.places_of(ids[at:])):
-                if type(some) is not Slice:
+            for job_slice, run in groupby(self.entries_of(ids[index:])):
+                if type(job_slice) is not Slice:
                     break
-                found.append((some, len(list(run))))
-                at += found[-1][1]
-            if at == before:
+                found.append((job_slice, len(list(run))))
+                index += found[-1][1]
+            if index == run_start:
                 return self._slices_of_open(ids)
         return found if all_closed or len({*ids}) == len(ids) else None
 
@@ -211,93 +215,95 @@ class UnorderedJobs(Pages):
         fallback for jobs that end out of id order. Return None if all jobs had entries already."""
         if not self.closed:
             return None
-        self._open()
+        self._open_slices()
         return self.slices_of(ids)
 
     def has_rows(self, jobs: Sequence[Job]) -> bool:
         """Return whether these exact row objects are the current ones, here or in a slice. It may
         wrongly return False for jobs of several pages."""
-        ids, at = [job.id for job in jobs], 0
-        if all(map(is_, jobs, self.places_of(ids))):
+        ids, index = [job.id for job in jobs], 0
+        if all(map(is_, jobs, self.entries_of(ids))):
             return True
-        while at < len(ids):
-            first, before = self._firsts.get(ids[at]), at
-            if first is not None:
-                at += min(first.left, len(ids) - at)
-                if not first.holds(jobs[before:at]):
+        while index < len(ids):
+            closed_slice, run_start = self._closed_by_head.get(ids[index]), index
+            if closed_slice is not None:
+                index += min(closed_slice.left, len(ids) - index)
+                if not closed_slice.holds(jobs[run_start:index]):
                     return False
                 continue
-            for some, run in groupby(self.places_of(ids[at:])):
-                if some is None:
+            for entry, run in groupby(self.entries_of(ids[index:])):
+                if entry is None:
                     break
-                start, at = at, at + len(list(run))
-                if not (some.holds(jobs[start:at]) if type(some) is Slice else some is jobs[start]):
+                start, index = index, index + len(list(run))
+                if not (
+                    entry.holds(jobs[start:index]) if type(entry) is Slice else entry is jobs[start]
+                ):
                     return False
-            if at == before:
+            if index == run_start:
                 return False
         return True
 
-    def together(self, runs: Iterable[range], worker_id: int) -> list[Slice] | None:
+    def matching_slices(self, runs: Iterable[range], worker_id: int) -> list[Slice] | None:
         """Return the slices that match these ranges exactly. Returns None unless all their jobs are
         still running unchanged on this worker."""
         found: list[Slice] = []
         for ids in runs:
-            some = self._firsts.get(ids.start) or next(self.places_of(ids))
-            if type(some) is not Slice or some.ids != ids or some.left < len(ids):
+            job_slice = self._closed_by_head.get(ids.start) or next(self.entries_of(ids))
+            if type(job_slice) is not Slice or job_slice.ids != ids or job_slice.left < len(ids):
                 return None
-            if some.like.worker_id != worker_id:
+            if job_slice.template.worker_id != worker_id:
                 return None
-            found.append(some)
+            found.append(job_slice)
         return found
 
     def make_rows(self, ids: Sequence[int]) -> None:
         """Materialise the slices of these jobs. Only the page of the first id is searched."""
-        places: list[Any] = [*map(self.page_of(ids[0]).get, ids)]
-        if Slice in set(map(type, places)):
-            for some in [place for place, _ in groupby(places)]:
-                if type(some) is Slice and some.left:
-                    self._materialise(some)
+        entries: list[Any] = [*map(self.page_of(ids[0]).get, ids)]
+        if Slice in set(map(type, entries)):
+            for job_slice in [entry for entry, _ in groupby(entries)]:
+                if type(job_slice) is Slice and job_slice.left:
+                    self._materialise(job_slice)
 
     def drop_slices(self, ids: Sequence[int], runs: Iterable[tuple[Slice, int]]) -> None:
         """Remove finished jobs from their slices without creating rows."""
-        at = 0
-        for some, count in runs:
-            if some.like.id in self.closed:
-                self._end_first(some, count)
+        index = 0
+        for job_slice, count in runs:
+            if job_slice.template.id in self.closed:
+                self._end_first(job_slice, count)
             else:
-                self.drop(ids[at : at + count])
-            at += count
+                self.drop(ids[index : index + count])
+            index += count
             self.in_slices -= count
-            some.left -= count
-            if 0 < some.left <= some.packed // PACK_FACTOR:
-                some.pack(self._remaining_ids(some))
+            job_slice.left -= count
+            if 0 < job_slice.left <= job_slice.packed // PACK_FACTOR:
+                job_slice.pack(self._remaining_ids(job_slice))
 
-    def _end_first(self, some: Slice, count: int) -> None:
-        first = some.ids_after[0]
-        del self._firsts[first]
+    def _end_first(self, job_slice: Slice, count: int) -> None:
+        first = job_slice.ids_after[0]
+        del self._closed_by_head[first]
         self._count -= count
-        some.ended_first += count
-        if count < some.left:
-            self._firsts[first + count] = some
+        job_slice.ended_first += count
+        if count < job_slice.left:
+            self._closed_by_head[first + count] = job_slice
         else:
-            del self.closed[some.like.id]
+            del self.closed[job_slice.template.id]
 
-    def _materialise(self, some: Slice) -> None:
-        ids = self._remaining_ids(some)
-        self.put_run(ids, some.rows_left(ids))
+    def _materialise(self, job_slice: Slice) -> None:
+        ids = self._remaining_ids(job_slice)
+        self.put_run(ids, job_slice.rows_left(ids))
         self.in_slices -= len(ids)
-        some.left = 0
+        job_slice.left = 0
 
-    def _remaining_ids(self, some: Slice) -> Sequence[int]:
+    def _remaining_ids(self, job_slice: Slice) -> Sequence[int]:
         """Return the ids of the jobs that are still in the slice."""
-        ids = some.ids_after
-        if some.left == len(ids):
+        ids = job_slice.ids_after
+        if job_slice.left == len(ids):
             return ids
         if ids[0] >> PAGE_BITS == ids[-1] >> PAGE_BITS:  # the common case
-            places = [*self.places_of(ids)]
+            entries = [*self.entries_of(ids)]
         else:
-            places = [next(self.places_of((job_id,))) for job_id in ids]
-        return [job_id for job_id, place in zip(ids, places, strict=True) if place is some]
+            entries = [next(self.entries_of((job_id,))) for job_id in ids]
+        return [job_id for job_id, entry in zip(ids, entries, strict=True) if entry is job_slice]
 
 
 class _Values(ValuesView[Job]):

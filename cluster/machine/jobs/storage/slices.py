@@ -30,10 +30,10 @@ Ends = Union["array[int]", range]  # a range says that all payloads are of one l
 
 
 class Slice(Struct, gc=False):
-    """Running jobs with consecutive ids, equal to the first job's row `like` except for id and
+    """Running jobs with consecutive ids, equal to the first job's row `template` except for id and
     payload. The payload of job i is `payloads[ends[i] - skipped:ends[i + 1] - skipped]`."""
 
-    like: Job
+    template: Job
     payloads: bytes
     ends: Ends
     skipped: int
@@ -44,7 +44,7 @@ class Slice(Struct, gc=False):
 
     @property
     def ids(self) -> range:
-        return range(self.like.id, self.like.id + len(self.ends) - 1)
+        return range(self.template.id, self.template.id + len(self.ends) - 1)
 
     @property
     def ids_after(self) -> range:
@@ -52,39 +52,43 @@ class Slice(Struct, gc=False):
         return self.ids[self.ended_first :]
 
     def payloads_of(self, ids: Sequence[int]) -> Iterable[bytes]:
-        first, blob, ends, skipped = self.like.id, self.payloads, self.ends, self.skipped
+        first, blob, ends, skipped = self.template.id, self.payloads, self.ends, self.skipped
         start, count = ids[0] - first, len(ids)
-        if are_neighbours(ids):
-            return cut(blob, ends[start : start + count + 1], skipped)
-        places = [job_id - first for job_id in ids]
-        return [blob[ends[at] - skipped : ends[at + 1] - skipped] for at in places]
+        if are_consecutive(ids):
+            return split_blob(blob, ends[start : start + count + 1], skipped)
+        indexes = [job_id - first for job_id in ids]
+        return [blob[ends[index] - skipped : ends[index + 1] - skipped] for index in indexes]
 
     def blob_of(self, ids: Sequence[int]) -> tuple[bytes, Sequence[int]]:
         """Return the concatenated payloads of these jobs and the length of each."""
-        if not are_neighbours(ids):
+        if not are_consecutive(ids):
             payloads = [*self.payloads_of(ids)]
             return b"".join(payloads), [*map(len, payloads)]
-        start = ids[0] - self.like.id
+        start = ids[0] - self.template.id
         ends = self.ends[start : start + len(ids) + 1]
         return self.payloads[ends[0] - self.skipped : ends[-1] - self.skipped], lengths_of(ends)
 
     def row(self, job_id: int, state: int) -> Job:
         """Build a new row for one job."""
-        like, at = self.like, job_id - self.like.id
-        payload = self.payloads[self.ends[at] - self.skipped : self.ends[at + 1] - self.skipped]
+        template, index = self.template, job_id - self.template.id
+        payload = self.payloads[
+            self.ends[index] - self.skipped : self.ends[index + 1] - self.skipped
+        ]
         return Job(
-            job_id, like.spec_row, payload, state, like.created_ms, like.run_at_ms, like.attempt, 0,
-            like.worker_id, like.started_ms, like.timer,
+            job_id, template.spec_row, payload, state, template.created_ms, template.run_at_ms,
+            template.attempt, 0, template.worker_id, template.started_ms, template.timer,
         )  # fmt: skip
 
     def rows(self, ids: Sequence[int], state: int) -> list[Job]:
         """Build new rows for these jobs."""
-        like = self.like
-        return rows_like(like, ids, self.payloads_of(ids), state, repeat(like.worker_id))
+        template = self.template
+        return rows_from_template(
+            template, ids, self.payloads_of(ids), state, repeat(template.worker_id)
+        )
 
     def holds(self, jobs: Sequence[Job]) -> bool:
         """Return whether these are the slice's own materialised rows for consecutive jobs."""
-        start = jobs[0].id - self.like.id
+        start = jobs[0].id - self.template.id
         return self.materialised is not None and all(
             map(is_, jobs, self.materialised[start : start + len(jobs)])
         )
@@ -94,30 +98,30 @@ class Slice(Struct, gc=False):
         the leader has already built are reused."""
         if self.materialised is None:
             return self.rows(ids, RUNNING)
-        first = self.like.id
+        first = self.template.id
         return [self.materialised[job_id - first] for job_id in ids]
 
     def ended(self) -> Slice:
         """Return a copy of the slice for the effects that report its jobs' start or end. The copy
         keeps all payloads, even if this slice is compacted later."""
-        return Slice(self.like, self.payloads, self.ends, self.skipped, 0, 0)
+        return Slice(self.template, self.payloads, self.ends, self.skipped, 0, 0)
 
     def pack(self, ids: Sequence[int]) -> None:
         """Compact the slice so that it keeps only the payloads and rows of these remaining jobs."""
-        places = [job_id - self.like.id for job_id in ids]
+        indexes = [job_id - self.template.id for job_id in ids]
         if self.materialised is not None:
             rows = self.rows_left(ids)
             self.materialised = [rows[0]] * len(self.ids)
-            for place, row in zip(places, rows, strict=True):
-                self.materialised[place] = row
-        runs = [(at, at + 1) for at in places]
-        if are_neighbours(ids):
-            runs = [(places[0], places[-1] + 1)]
+            for index, row in zip(indexes, rows, strict=True):
+                self.materialised[index] = row
+        runs = [(at, at + 1) for at in indexes]
+        if are_consecutive(ids):
+            runs = [(indexes[0], indexes[-1] + 1)]
         self.payloads, self.ends = packed(self.payloads, self.ends, runs, self.skipped)
         self.packed, self.skipped = self.left, 0
 
 
-def are_neighbours(ids: Sequence[int]) -> bool:
+def are_consecutive(ids: Sequence[int]) -> bool:
     """Return whether the ids are consecutive and ascending."""
     if isinstance(ids, range):
         return True
@@ -125,13 +129,15 @@ def are_neighbours(ids: Sequence[int]) -> bool:
     return ids[-1] - ids[0] == count - 1 and len({*ids}) == count and [*ids] == sorted(ids)
 
 
-def is_edge(ids: Sequence[int], of: Sequence[int]) -> bool:
-    """Return whether the consecutive `ids` begin or end a large assignment `of`. Such jobs become a
-    slice even if they are few: see EDGES_FACTOR."""
-    return len(of) >= EDGES_FACTOR * SLICE_JOBS_MIN and (ids[0] == of[0] or ids[-1] == of[-1])
+def is_edge(ids: Sequence[int], assigned_ids: Sequence[int]) -> bool:
+    """Return whether the consecutive `ids` begin or end a large assignment `assigned_ids`. Such
+    jobs become a slice even if they are few: see EDGES_FACTOR."""
+    return len(assigned_ids) >= EDGES_FACTOR * SLICE_JOBS_MIN and (
+        ids[0] == assigned_ids[0] or ids[-1] == assigned_ids[-1]
+    )
 
 
-def ends_of(lengths: Sequence[int]) -> Ends:
+def offsets_of(lengths: Sequence[int]) -> Ends:
     """Return the offsets of payloads with these lengths in their blob, starting with 0."""
     width, count = lengths[0], len(lengths)
     if width and lengths.count(width) == count:
@@ -152,10 +158,10 @@ def packed(
     for start, end in runs:
         chunks.append(blob[ends[start] - skipped : ends[end] - skipped])
         lengths[start:end] = lengths_of(ends[start : end + 1])
-    return b"".join(chunks), ends_of(lengths)
+    return b"".join(chunks), offsets_of(lengths)
 
 
-def cut(blob: bytes, ends: Ends, skipped: int = 0) -> Iterable[bytes]:
+def split_blob(blob: bytes, ends: Ends, skipped: int = 0) -> Iterable[bytes]:
     """Split a blob into the payloads between these offsets."""
     if isinstance(ends, range) and len(ends) > 2:  # equal lengths: four times faster
         lengths = struct.Struct(f"{ends.step}s" * (len(ends) - 1))
@@ -163,27 +169,27 @@ def cut(blob: bytes, ends: Ends, skipped: int = 0) -> Iterable[bytes]:
     return [blob[start - skipped : end - skipped] for start, end in pairwise(ends)]
 
 
-def rows_like(
-    like: Job,
+def rows_from_template(
+    template: Job,
     ids: Iterable[int],
     payloads: Iterable[bytes],
     state: int,
     worker_ids: Iterable[int],
 ) -> list[Job]:
-    """Build a row for each id from the template row `like`, without an `extra`."""
+    """Build a row for each id from the template row `template`, without an `extra`."""
     return list(
         map(
             Job,
             ids,
-            repeat(like.spec_row),
+            repeat(template.spec_row),
             payloads,
             repeat(state),
-            repeat(like.created_ms),
-            repeat(like.run_at_ms),
-            repeat(like.attempt),
+            repeat(template.created_ms),
+            repeat(template.run_at_ms),
+            repeat(template.attempt),
             repeat(0),
             worker_ids,
-            repeat(like.started_ms),
-            repeat(like.timer),
+            repeat(template.started_ms),
+            repeat(template.timer),
         )
     )

@@ -11,7 +11,7 @@ from itertools import islice
 from operator import le, lt
 from typing import Any
 
-from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
@@ -21,11 +21,11 @@ from cluster.machine.jobs.storage.snapshot_columns import (
     Column,
     JobColumns,
     at,
+    column_values,
+    estimated_bytes,
     job_columns,
     job_extra,
     job_rows,
-    spread,
-    weight,
 )
 from cluster.machine.jobs.storage.table import JobTable
 from cluster.machine.state import State
@@ -48,19 +48,19 @@ def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, Iterable[ob
     maps the `id()` of a spec to its position."""
     return {
         "blocks": (
-            [block_entry(block, specs[id(block.spec_row)]) for block in some]
-            for some in lists_by_weight(jobs.blocks.values(), _block_weight)
+            [block_entry(block, specs[id(block.spec_row)]) for block in chunk]
+            for chunk in chunks_by_weight(jobs.blocks.values(), _block_weight)
         ),
         "jobs": (
-            job_columns(some, [specs[id(job.spec_row)] for job in some], rows is jobs.unordered)
+            job_columns(chunk, [specs[id(job.spec_row)] for job in chunk], rows is jobs.unordered)
             for rows in (jobs.rows, jobs.unordered)
-            for some in lists_by_weight(rows.values(), weight)
+            for chunk in chunks_by_weight(rows.values(), estimated_bytes)
         ),
     }
 
 
-def _block_weight(some: Sequence[Block]) -> int:
-    return sum([len(block.payloads) + 5 * len(block.ends) for block in some])
+def _block_weight(chunk: Sequence[Block]) -> int:
+    return sum([len(block.payloads) + 5 * len(block.ends) for block in chunk])
 
 
 def block_entry(block: Block, spec: int) -> BlockEntry:
@@ -107,18 +107,18 @@ def block_of(entry: BlockEntry, spec_row: SpecRow, next_id: int) -> Block:
         live = entry.gone.count(0)
         if len(entry.gone) != count or live + entry.gone.count(1) != count:
             raise ValueError("the snapshot has a block of jobs with an invalid map of removed jobs")
-    if live <= 0 or ends[0] or ends[-1] != len(entry.payloads) or not _grows(ends):
+    if live <= 0 or ends[0] or ends[-1] != len(entry.payloads) or not _is_ascending(ends):
         raise ValueError("the snapshot has a block of jobs whose payloads do not fit their offsets")
     if entry.id <= 0 or entry.id + count > next_id:
         raise ValueError("the snapshot has a block of jobs that were never created")
-    gone = bytearray(entry.gone) if entry.gone else None
+    removed = bytearray(entry.gone) if entry.gone else None
     return Block(
         entry.id, spec_row, entry.payloads, ends, entry.state, entry.created_ms, entry.run_at_ms,
-        live, live, gone,
+        live, live, removed,
     )  # fmt: skip
 
 
-def bound(block: Block, entry: BlockEntry, timers: Timers) -> None:
+def restore_time_limits(block: Block, entry: BlockEntry, timers: Timers) -> None:
     """Restore the expiry and deadline timers of a block's jobs, and their logical time."""
     if not entry.expires_at_ms and not entry.deadline_ms and entry.logical is None:
         return
@@ -131,7 +131,7 @@ def bound(block: Block, entry: BlockEntry, timers: Timers) -> None:
         extra.deadline_timer = timers.add_for_entry(entry.deadline_ms, DEADLINE, block)
 
 
-def _grows(ends: Ends) -> bool:
+def _is_ascending(ends: Ends) -> bool:
     return isinstance(ends, range) or all(map(le, ends, ends[1:]))
 
 
@@ -142,16 +142,16 @@ class JobLoader:
     def __init__(self, state: State, specs: list[SpecRow]) -> None:
         self._state = state
         self._specs = specs
-        self._waiting: dict[int, dict[int, list[Any]]] = {
+        self._timer_members: dict[int, dict[int, list[Any]]] = {
             kind: {} for kind in (BLOCK_DUE, DUE, OVERDUE, EXPIRE, DEADLINE, STOP)
         }
         self._last_id = self._last_row_id = 0
         self.sections: dict[str, Callable[[Any], None]] = {
-            "blocks": self._blocks,
-            "jobs": self._jobs,
+            "blocks": self._load_blocks,
+            "jobs": self._load_jobs,
         }
 
-    def _blocks(self, entries: list[BlockEntry]) -> None:
+    def _load_blocks(self, entries: list[BlockEntry]) -> None:
         state = self._state
         table = state.tables.jobs
         for entry in entries:
@@ -162,11 +162,11 @@ class JobLoader:
             table.add_block(block)
             block.spec_row.jobs += block.live
             state.tables.count_by_spec(block.spec_row, block.state, block.live)
-            bound(block, entry, state.timers)
+            restore_time_limits(block, entry, state.timers)
             if block.state == lifecycle.SCHEDULED:
-                self._wait(BLOCK_DUE, block.run_at_ms).append(block.id)
+                self._members_due_at(BLOCK_DUE, block.run_at_ms).append(block.id)
 
-    def _jobs(self, columns: JobColumns) -> None:
+    def _load_jobs(self, columns: JobColumns) -> None:
         table = self._state.tables.jobs
         expected = len(table) + len(columns.ids)
         spec_rows = self._spec_rows(columns.specs, len(columns.ids))
@@ -175,7 +175,7 @@ class JobLoader:
         if len(table) != expected or max(columns.ids, default=0) >= self._state.next_job_id:
             raise ValueError("the snapshot has a job twice or one that was never created")
         self._count(columns)
-        self._wait_columns(columns)
+        self._collect_timers(columns)
         self._add_extras(columns, rows)
 
     def _spec_rows(self, specs: Column, count: int) -> Iterable[SpecRow]:
@@ -200,13 +200,13 @@ class JobLoader:
     def _count(self, columns: JobColumns) -> None:
         """Add the rows to the counts of their specs and queues."""
         count, specs, states = len(columns.ids), columns.specs, columns.states
-        due_times: Iterable[tuple[tuple[int, int], int]]
+        counts: Iterable[tuple[tuple[int, int], int]]
         if isinstance(specs, int) and isinstance(states, int):
-            due_times = [((specs, states), count)]
+            counts = [((specs, states), count)]
         else:
-            pairs = zip(spread(specs, count), spread(states, count), strict=False)
-            due_times = Counter(pairs).items()
-        for (spec, state), jobs in due_times:
+            pairs = zip(column_values(specs, count), column_values(states, count), strict=False)
+            counts = Counter(pairs).items()
+        for (spec, state), jobs in counts:
             if state not in LIVE_STATES:
                 raise ValueError(
                     f"the snapshot is inconsistent: it has unfinished jobs in state {state}, "
@@ -216,16 +216,16 @@ class JobLoader:
             spec_row.jobs += jobs
             self._state.tables.count_by_spec(spec_row, state, jobs)
 
-    def _wait_columns(self, columns: JobColumns) -> None:
+    def _collect_timers(self, columns: JobColumns) -> None:
         timers, states, ids = columns.timers, columns.states, columns.ids
         if isinstance(timers, int) and isinstance(states, int):
             if timers:
-                self._wait(_timer_kind(states), timers).extend(ids)
+                self._members_due_at(_timer_kind(states), timers).extend(ids)
             return
         count = len(ids)
-        overdue, due = self._waiting[OVERDUE], self._waiting[DUE]
+        overdue, due = self._timer_members[OVERDUE], self._timer_members[DUE]
         for job_id, due_ms, state in zip(
-            ids, spread(timers, count), spread(states, count), strict=False
+            ids, column_values(timers, count), column_values(states, count), strict=False
         ):
             if due_ms:
                 due_times = overdue if state == lifecycle.RUNNING else due
@@ -235,19 +235,19 @@ class JobLoader:
                 else:
                     members.append(job_id)
 
-    def _wait(self, kind: int, due_ms: int) -> list[Any]:
-        return self._waiting[kind].setdefault(due_ms, [])
+    def _members_due_at(self, kind: int, due_ms: int) -> list[Any]:
+        return self._timer_members[kind].setdefault(due_ms, [])
 
     def _add_extras(self, columns: JobColumns, rows: list[Job]) -> None:
         for position, extra in zip(columns.extra_at, columns.extras, strict=True):
             job = at(rows, position)
             job.extra = job_extra(extra)
             if extra.expire_timer:
-                self._wait(EXPIRE, extra.expires_at_ms).append(job.id)
+                self._members_due_at(EXPIRE, extra.expires_at_ms).append(job.id)
             if extra.deadline_timer:
-                self._wait(DEADLINE, extra.deadline_ms).append(job.id)
+                self._members_due_at(DEADLINE, extra.deadline_ms).append(job.id)
             if extra.stop_by_ms:
-                self._wait(STOP, extra.stop_by_ms).append(job.id)
+                self._members_due_at(STOP, extra.stop_by_ms).append(job.id)
             if extra.schedule_id:
                 self._state.tables.add_run(extra.schedule_id, job.id)
 
@@ -265,18 +265,18 @@ class JobLoader:
     def arm_timers(self) -> None:
         jobs, add = self._state.tables.jobs, self._state.timers.add
         for kind in (DUE, OVERDUE):
-            for due_ms, members in self._waiting[kind].items():
+            for due_ms, members in self._timer_members[kind].items():
                 timer = add(due_ms, kind, members)
                 for job_id in members:
                     _row(jobs, job_id).timer = timer
-        for due_ms, members in self._waiting[BLOCK_DUE].items():
+        for due_ms, members in self._timer_members[BLOCK_DUE].items():
             timer = add(due_ms, BLOCK_DUE, members)
             for block_id in members:
                 jobs.blocks[block_id].timer = timer
         for kind, field in (
             (EXPIRE, "expire_timer"), (DEADLINE, "deadline_timer"), (STOP, "stop_timer")
         ):  # fmt: skip
-            for due_ms, members in self._waiting[kind].items():
+            for due_ms, members in self._timer_members[kind].items():
                 timer = add(due_ms, kind, members)
                 for job_id in members:
                     setattr(_row(jobs, job_id).extra, field, timer)

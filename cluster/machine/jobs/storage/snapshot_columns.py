@@ -65,7 +65,7 @@ class JobColumns(Struct, array_like=True, gc=False):
 # -- writing -------------------------------------------------------------------------------------
 
 
-def weight(jobs: Sequence[Job]) -> int:
+def estimated_bytes(jobs: Sequence[Job]) -> int:
     """Estimate the encoded size of these jobs in bytes."""
     return sum([len(job.payload) for job in jobs]) + sum(
         len(attempt.log) + len(attempt.error_message)
@@ -75,7 +75,7 @@ def weight(jobs: Sequence[Job]) -> int:
     )
 
 
-def job_columns(jobs: Sequence[Job], specs: list[int], apart: bool = False) -> JobColumns:
+def job_columns(jobs: Sequence[Job], specs: list[int], is_unordered: bool = False) -> JobColumns:
     extra_at = [position for position, job in enumerate(jobs) if job.extra is not None]
     return JobColumns(
         [job.id for job in jobs],
@@ -91,21 +91,21 @@ def job_columns(jobs: Sequence[Job], specs: list[int], apart: bool = False) -> J
         _column([0 if job.timer is None else job.timer.due_ms for job in jobs]),
         extra_at,
         [_extra_row(extra) for at in extra_at if (extra := jobs[at].extra) is not None],
-        apart,
+        is_unordered,
     )
 
 
-def columns_for_many(
-    some: JobColumns, times: list[int], ids: list[int], payloads: list[bytes]
+def expand_job_columns(
+    representatives: JobColumns, counts: list[int], ids: list[int], payloads: list[bytes]
 ) -> JobColumns:
     """Build the columns of many jobs without extras from a few representative ones. Entry i of
-    `some` stands for `times[i]` jobs, which differ only in id and payload."""
-    shared = {
-        name: repeated(column, times)
-        for name, column in asdict(some).items()
+    `representatives` stands for `counts[i]` jobs, which differ only in id and payload."""
+    expanded = {
+        name: repeated(column, counts)
+        for name, column in asdict(representatives).items()
         if name not in ("ids", "payloads") and column and isinstance(column, list)
     }
-    return replace(some, ids=ids, payloads=payloads, **shared)
+    return replace(representatives, ids=ids, payloads=payloads, **expanded)
 
 
 def repeated(values: Sequence[Any], times: list[int]) -> list[Any]:
@@ -142,20 +142,20 @@ def job_rows(columns: JobColumns, spec_rows: Iterable[SpecRow]) -> list[Job]:
             raise ValueError(
                 f"the snapshot has columns of different lengths: {count} and {len(column)} rows"
             )
-    seen: dict[int, int] = {}
+    interned: dict[int, int] = {}
     return list(
         map(
             Job,
             columns.ids,
             spec_rows,
             columns.payloads,
-            spread(columns.states, count),
-            _shared(columns.created_ms, count, seen),
-            _shared(columns.run_at_ms, count, seen),
-            spread(columns.attempts, count),
-            spread(columns.failures, count),
-            spread(columns.workers, count),
-            _shared(columns.started_ms, count, seen),
+            column_values(columns.states, count),
+            _interned(columns.created_ms, count, interned),
+            _interned(columns.run_at_ms, count, interned),
+            column_values(columns.attempts, count),
+            column_values(columns.failures, count),
+            column_values(columns.workers, count),
+            _interned(columns.started_ms, count, interned),
         )
     )
 
@@ -176,15 +176,15 @@ def at(rows: list[Any], position: int) -> Any:
     return rows[position]
 
 
-def spread(column: Column, count: int) -> Iterable[int]:
+def column_values(column: Column, count: int) -> Iterable[int]:
     return repeat(column, count) if isinstance(column, int) else column
 
 
-def _shared(column: Column, count: int, seen: dict[int, int]) -> Iterable[int]:
+def _interned(column: Column, count: int, interned: dict[int, int]) -> Iterable[int]:
     """Iterate over a column with equal values interned, so that equal timestamps share memory."""
     if isinstance(column, int):
         return repeat(column, count)
-    return map(seen.setdefault, column, column)
+    return map(interned.setdefault, column, column)
 
 
 class BlockEntry(Struct, array_like=True, gc=False):
@@ -219,5 +219,5 @@ def joined_payloads(record: object) -> Iterator[bytes] | None:
     payloads, ends = record.payloads, record.ends
     if isinstance(ends, int):
         return (payloads[at : at + ends] for at in range(0, len(payloads), ends or 1))
-    places = [int.from_bytes(ends[at : at + 4], "little") for at in range(0, len(ends), 4)]
-    return (payloads[start:end] for start, end in pairwise(places))
+    offsets = [int.from_bytes(ends[at : at + 4], "little") for at in range(0, len(ends), 4)]
+    return (payloads[start:end] for start, end in pairwise(offsets))

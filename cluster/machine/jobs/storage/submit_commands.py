@@ -8,7 +8,7 @@ from itertools import groupby
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.column_validation import same_length
+from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.shared_value_types import PRIORITY_MAX, PRIORITY_MIN, JobSpec
 from cluster.schedule_timing_types import Ms
 
@@ -18,7 +18,9 @@ ON_CONFLICT_AFTER, ON_CONFLICT_IN_ORDER, ON_CONFLICT_IN_STRICT_ORDER = 3, 4, 5
 ON_CONFLICT_CACHE = (
     6  # The API turns this into a cache key; see `jobs/keys/unique_and_idempotency_keys.py`.
 )
-FOLLOWING = frozenset((ON_CONFLICT_AFTER, ON_CONFLICT_IN_ORDER, ON_CONFLICT_IN_STRICT_ORDER))
+IN_ORDER_POLICIES = frozenset(
+    (ON_CONFLICT_AFTER, ON_CONFLICT_IN_ORDER, ON_CONFLICT_IN_STRICT_ORDER)
+)
 
 
 class JobGroup(Struct, array_like=True, frozen=True, gc=False):
@@ -37,7 +39,7 @@ class JobGroup(Struct, array_like=True, frozen=True, gc=False):
 
     def __post_init__(self) -> None:
         if self.unique_keys is not None:
-            same_length(self.payloads, self.unique_keys)
+            check_same_length(self.payloads, self.unique_keys)
 
     @property
     def deferred_ms(self) -> int:
@@ -58,20 +60,20 @@ class MixedGroup(JobGroup, array_like=True, frozen=True, gc=False):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.priorities:
-            same_length(self.payloads, self.priorities)
+            check_same_length(self.payloads, self.priorities)
             if not PRIORITY_MIN <= min(self.priorities) <= max(self.priorities) <= PRIORITY_MAX:
                 raise ValueError("a submission command is not valid: a priority is out of range")
 
     def by_priority(self) -> Iterator[JobGroup]:
         """Split the group into consecutive groups with one priority each."""
-        at = 0
+        index = 0
         for priority, run in groupby(self.priorities):
             count = len(list(run))
             yield JobGroup(
-                replace(self.spec, priority=priority), self.payloads[at : at + count],
+                replace(self.spec, priority=priority), self.payloads[index : index + count],
                 self.run_at_ms, self.expires_at_ms, self.deadline_ms,
             )  # fmt: skip
-            at += count
+            index += count
 
 
 class SubmitJobs(Struct, array_like=True, frozen=True, gc=False, tag=1):

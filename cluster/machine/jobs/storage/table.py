@@ -66,7 +66,8 @@ class JobTable(Mapping[int, Job]):
 
     def row(self, job_id: int) -> Job | None:
         """Return a job's own row, or None. Every live job that has ever started or was returned by
-        `own_all` has a row. For other jobs, the answer depends on the fast paths: use `find`."""
+        `mutable_jobs` has a row. For other jobs, the answer depends on the fast paths: use
+        `find`."""
         page = self.unordered.pages.get(job_id >> PAGE_BITS)
         if page is not None and job_id in page:
             job = page[job_id]
@@ -90,8 +91,8 @@ class JobTable(Mapping[int, Job]):
             return found
         if self.unordered.in_slices:
             self.unordered.make_rows(job_ids)
-        apart = self.unordered.page_of(job_ids[0])
-        return [job or apart.get(i) for i, job in zip(job_ids, found, strict=True)]
+        unordered_page = self.unordered.page_of(job_ids[0])
+        return [job or unordered_page.get(i) for i, job in zip(job_ids, found, strict=True)]
 
     def rows_of(self, job_ids: Iterable[int]) -> list[Job]:
         """Return the rows of these jobs, skipping jobs that have no row."""
@@ -101,7 +102,7 @@ class JobTable(Mapping[int, Job]):
         """Return the part of the table, `rows` or `unordered`, that holds the job's row."""
         return self.rows if job_id in self.rows.page_of(job_id) else self.unordered
 
-    def all_run_at(self, worker_id: int, jobs: Sequence[Job]) -> bool:
+    def all_running_on(self, worker_id: int, jobs: Sequence[Job]) -> bool:
         """Return whether all these rows are live and running on this worker. It may wrongly return
         False for jobs that were never in a block or are not neighbours."""
         count = len(jobs)
@@ -129,40 +130,40 @@ class JobTable(Mapping[int, Job]):
 
     def started_together(self, runs: Iterable[range], worker_id: int) -> StartedJobs | None:
         """Return these jobs as columns, if they are all still running unchanged on this worker."""
-        slices = self.unordered.together(runs, worker_id)
+        slices = self.unordered.matching_slices(runs, worker_id)
         return None if slices is None else StartedJobs(slices)
 
     def oldest_id(self) -> int | None:
         """Return the lowest id of a live job."""
-        homes = (self.rows.by_number, self.unordered.by_number)
-        lowest = [min(pages[min(pages)]) for pages in homes if pages]
+        parts = (self.rows.by_number, self.unordered.by_number)
+        lowest = [min(pages[min(pages)]) for pages in parts if pages]
         if self.blocks:
             lowest.append(next(self.blocks.peekitem(0)[1].ids()))
         return min(lowest, default=None)
 
     def block_of(self, job_id: int) -> Block | None:
         """Return the block that the job is in."""
-        at = self.blocks.bisect_right(job_id)
-        if not at:
+        index = self.blocks.bisect_right(job_id)
+        if not index:
             return None
-        block: Block = self.blocks.peekitem(at - 1)[1]
+        block: Block = self.blocks.peekitem(index - 1)[1]
         return block if block.holds(job_id) else None
 
     def holds_all(self, job_ids: range) -> bool:
         """Return True if a quick check shows that all these jobs are live. False means unknown."""
-        at = job_ids.start
-        while at < job_ids.stop:
-            block = self.block_of(at)
+        job_id = job_ids.start
+        while job_id < job_ids.stop:
+            block = self.block_of(job_id)
             if block is None or block.removed is not None:
                 return False
-            at = block.end
+            job_id = block.end
         return True
 
     def is_free(self, job_ids: range) -> bool:
         """Return whether a new block may use these ids: none is live, and no block overlaps
         them."""
-        at = self.blocks.bisect_left(job_ids.stop)
-        if at and self.blocks.peekitem(at - 1)[1].end > job_ids.start:
+        index = self.blocks.bisect_left(job_ids.stop)
+        if index and self.blocks.peekitem(index - 1)[1].end > job_ids.start:
             return False
         return not (self.rows.has_any(job_ids) or self.unordered.has_any(job_ids))
 
@@ -201,26 +202,26 @@ class JobTable(Mapping[int, Job]):
         elif rows is not None:
             self.unordered.put_run(ids, rows)
 
-    def own_all(self, job_ids: Sequence[int], timers: Timers) -> list[Job | None]:
+    def mutable_jobs(self, job_ids: Sequence[int], timers: Timers) -> list[Job | None]:
         """Return the rows of these jobs for modification, with None for a job that is not live. A
         job in a block gets its own row first."""
         if job_ids and job_ids[0] > job_ids[-1]:  # jobs leave a block in runs of ascending ids
-            return self.own_all(job_ids[::-1], timers)[::-1]
+            return self.mutable_jobs(job_ids[::-1], timers)[::-1]
         rows: list[Job | None] = []
-        while (at := len(rows)) < len(job_ids):
-            job = self.row(job_ids[at])
-            block = self.block_of(job_ids[at]) if job is None else None
+        while (index := len(rows)) < len(job_ids):
+            job = self.row(job_ids[index])
+            block = self.block_of(job_ids[index]) if job is None else None
             if block is None:
                 rows.append(job)
                 continue
-            ids = block.run(job_ids, at)
-            own = block.leave(ids)
-            self.take_out(block, ids, own, timers)
+            ids = block.run(job_ids, index)
+            new_rows = block.leave(ids)
+            self.take_out(block, ids, new_rows, timers)
             if block.state == SCHEDULED:
                 timer = timers.add(block.run_at_ms, DUE, ids)
-                for row in own:
+                for row in new_rows:
                     row.timer = timer
-            rows += own
+            rows += new_rows
         return rows
 
     def remove(self, job_id: int) -> None:

@@ -23,8 +23,10 @@ from cluster.machine.state import State
 
 T = TypeVar("T")
 HeadKey = tuple[float, int, int]  # The sort key of a ready job: priority, due time, id.
-TOGETHER_MIN = SLICE_JOBS_MIN  # Fewer jobs for one worker are handled one by one.
-MANY = EDGES_FACTOR * SLICE_JOBS_MIN  # In an assignment of this size, short runs stay lazy too.
+BULK_ASSIGN_MIN = SLICE_JOBS_MIN  # Fewer jobs for one worker are handled one by one.
+LARGE_BATCH_MIN = (
+    EDGES_FACTOR * SLICE_JOBS_MIN
+)  # In an assignment of this size, short runs stay lazy too.
 
 
 class Span:
@@ -88,13 +90,13 @@ class Span:
     def take(self, count: int, below: int, *, is_of_many: bool = False) -> Sequence[Job]:
         """Remove up to `count` jobs with ids below `below`."""
         runs: list[Run] = []
-        block, end, left = self.block, min(below, self.end), count
-        while left and 0 < (first := self.head()) < end:
-            until = block.next_removed(first, min(first + left, end))
+        block, end, remaining = self.block, min(below, self.end), count
+        while remaining and 0 < (first := self.head()) < end:
+            until = block.next_removed(first, min(first + remaining, end))
             runs.append(Run(block, range(first, until)))
-            left -= until - first
+            remaining -= until - first
             self.id = until
-        self.live -= count - left
+        self.live -= count - remaining
         return taken_of(runs, is_of_many) if block.extra is None else [*TakenJobs(runs)]
 
     def parts(self, key: Callable[[int], T]) -> Iterator[tuple[T, Span]]:
@@ -111,7 +113,7 @@ class Span:
 QueueEntry = Job | Span
 
 
-def queued(entry: JobEntry | QueueEntry) -> QueueEntry:
+def to_queue_entry(entry: JobEntry | QueueEntry) -> QueueEntry:
     """Convert a block to a `Span` for a ready queue. Return any other entry unchanged."""
     return Span(entry) if isinstance(entry, Block) else entry
 
@@ -120,7 +122,7 @@ def to_queue_entries(entries: Sequence[JobEntry | QueueEntry]) -> tuple[Sequence
     """Convert blocks to spans. Return the queue entries and their total number of jobs."""
     if _are_rows(entries):
         return entries, len(entries)
-    return [*map(queued, entries)], sum([entry.live for entry in entries])
+    return [*map(to_queue_entry, entries)], sum([entry.live for entry in entries])
 
 
 def without_stale(entries: Sequence[QueueEntry]) -> Sequence[QueueEntry]:
@@ -164,20 +166,22 @@ def take_front(
     taken: list[Sequence[Job]] = []
     rows: list[Job] = []  # The rows that follow the jobs in `taken`.
     dropped: list[QueueEntry] = []
-    left, removed = count, 0
-    while entries and left > 0:
+    remaining, removed = count, 0
+    while entries and remaining > 0:
         entry = entries[0]
         if isinstance(entry, Job):
             if entry.state == READY:
                 if bound is not None and (priority, entry.run_at_ms, entry.id) > bound:
                     break
                 rows.append(entry)
-                left -= 1
+                remaining -= 1
         else:
-            some = entry.take(left, entry.end_before(priority, bound), is_of_many=count >= MANY)
-            taken += rows, some
-            rows, left = [], left - len(some)
-            removed += len(some)
+            span_jobs = entry.take(
+                remaining, entry.end_before(priority, bound), is_of_many=count >= LARGE_BATCH_MIN
+            )
+            taken += rows, span_jobs
+            rows, remaining = [], remaining - len(span_jobs)
+            removed += len(span_jobs)
             if entry.head():
                 break
         removed += entry.live
@@ -223,21 +227,21 @@ class TakenJobs(Sequence[Job]):
     def __getitem__(self, place: SupportsIndex) -> Job: ...
     @overload
     def __getitem__(self, place: slice) -> Sequence[Job]: ...
-    def __getitem__(self, place: SupportsIndex | slice) -> Job | Sequence[Job]:
-        if not isinstance(place, slice):
-            (job,) = self[int(place) : int(place) + 1]
+    def __getitem__(self, index: SupportsIndex | slice) -> Job | Sequence[Job]:
+        if not isinstance(index, slice):
+            (job,) = self[int(index) : int(index) + 1]
             return job
-        start, stop, _ = place.indices(len(self))
-        found: list[Run] = []
-        at = bisect_right(self._ends, start)
+        start, stop, _ = index.indices(len(self))
+        runs: list[Run] = []
+        part_index = bisect_right(self._ends, start)
         while start < stop:
-            block, ids = self.parts[at]
-            first = start - self._ends[at] + len(ids)
-            some = ids[first : first + stop - start]
-            found.append(Run(block, some))
-            start += len(some)
-            at += 1
-        return TakenJobs(found)
+            block, ids = self.parts[part_index]
+            first = start - self._ends[part_index] + len(ids)
+            part_ids = ids[first : first + stop - start]
+            runs.append(Run(block, part_ids))
+            start += len(part_ids)
+            part_index += 1
+        return TakenJobs(runs)
 
     def ids(self) -> list[int]:
         return [*chain.from_iterable(self.runs)]
@@ -250,22 +254,26 @@ class TakenJobs(Sequence[Job]):
             if block.next_removed(ids.start, ids.stop) == ids.stop:
                 found += block.materialise(ids)
                 continue
-            left, first = block.left or {}, state.first_attempt(ids.start)
-            for job_id, now in zip(ids, state.tables.jobs.row_of_each(ids), strict=True):
-                if (row := left.get(job_id)) is not None:
+            departed_rows, first_attempt = block.left or {}, state.first_attempt(ids.start)
+            for job_id, current_row in zip(ids, state.tables.jobs.row_of_each(ids), strict=True):
+                if (row := departed_rows.get(job_id)) is not None:
                     found.append(row)
                 elif block.holds(job_id):
                     found += block.materialise((job_id,))
-                elif now is not None and now.attempt == first and now.state == RUNNING:
-                    found.append(now)
+                elif (
+                    current_row is not None
+                    and current_row.attempt == first_attempt
+                    and current_row.state == RUNNING
+                ):
+                    found.append(current_row)
         return found
 
 
-def taken_of(runs: Sequence[Run], is_of_many: bool) -> Sequence[Job]:
+def taken_of(runs: Sequence[Run], is_large_batch: bool) -> Sequence[Job]:
     """Return ranges of jobs that the dispatcher has taken as a lazy `TakenJobs`, or as rows if the
     ranges are short. A single short range at the edge of a large batch stays lazy, because rows
     would force the whole batch into rows."""
-    is_edge = is_of_many and len(runs) == 1
+    is_edge = is_large_batch and len(runs) == 1
     if not is_edge and sum([len(run.ids) for run in runs]) < SLICE_JOBS_MIN * len(runs):
         return [job for run in runs for job in run.block.materialise(run.ids)]
     for run in runs:
@@ -297,10 +305,10 @@ def joined(*parts: Sequence[Job]) -> Sequence[Job]:
     """Concatenate job sequences. The result is lazy only if all parts are."""
     if len(parts) == 1:
         return parts[0]
-    some = [part for part in parts if part]
-    if len(some) == 1:
-        return some[0]
-    taken = [part for part in some if isinstance(part, TakenJobs)]
-    if len(taken) == len(some):
+    non_empty = [part for part in parts if part]
+    if len(non_empty) == 1:
+        return non_empty[0]
+    taken = [part for part in non_empty if isinstance(part, TakenJobs)]
+    if len(taken) == len(non_empty):
         return TakenJobs([run for part in taken for run in part.parts])
-    return [*chain.from_iterable(some)]
+    return [*chain.from_iterable(non_empty)]

@@ -62,13 +62,13 @@ class Celery:
         self.main = main
         self.on_after_configure = Signal("app.on_after_configure")
         self.on_after_finalize = Signal("app.on_after_finalize")
-        given = {"broker_url": broker, "result_backend": backend, "include": include}
-        overrides = {name: value for name, value in given.items() if value is not None}
-        self.conf = Settings({**overrides, **(changes or {}), **settings}, self._configured)
+        arguments = {"broker_url": broker, "result_backend": backend, "include": include}
+        overrides = {name: value for name, value in arguments.items() if value is not None}
+        self.conf = Settings({**overrides, **(changes or {}), **settings}, self._on_configured)
         if config_source is not None:
             self.config_from_object(config_source, namespace=namespace)
         self._tasks = TaskRegistry()
-        self._discoveries: list[tuple[Any, str | None]] = []
+        self._pending_discoveries: list[tuple[Any, str | None]] = []
         self._is_finalized = False
         self._task_cls = task_cls or BaseTask
         if set_as_current:
@@ -89,7 +89,7 @@ class Celery:
     def Task(self) -> Any:
         """The base class of this application's tasks. It is imported on first use, because its
         module often imports the application."""
-        return _imported(self._task_cls)
+        return _import_if_path(self._task_cls)
 
     def set_current(self) -> None:
         """Makes this the application that `shared_task` and `current_app` refer to."""
@@ -133,7 +133,7 @@ class Celery:
                 "module with your Celery settings"
             )
 
-    def _configured(self) -> None:
+    def _on_configured(self) -> None:
         self.on_after_configure.send(self, source=self.conf)
 
     @property
@@ -166,16 +166,16 @@ class Celery:
     def task(self, *args: Any, **options: Any) -> Any:
         """Declares a function as a task: `@app.task` or `@app.task(bind=True, ...)`."""
 
-        def make(function: Callable[..., Any]) -> Any:
+        def decorator(function: Callable[..., Any]) -> Any:
             return make_task(self, function, options)
 
         if len(args) == 1 and callable(args[0]):
-            return make(args[0])
+            return decorator(args[0])
         if args:
             raise TypeError(
                 "@app.task() accepts only keyword arguments, as in @app.task(name='mail')"
             )
-        return make
+        return decorator
 
     def register_task(self, task: Any, **options: Any) -> Any:
         """Registers a task that is written as a class, and returns its instance."""
@@ -201,8 +201,8 @@ class Celery:
 
     @property
     def current_task(self) -> BaseTask | None:
-        found = current()
-        return found[0] if found else None
+        task_and_request = current()
+        return task_and_request[0] if task_and_request else None
 
     current_worker_task = current_task
 
@@ -213,13 +213,13 @@ class Celery:
 
         The import happens when a worker starts, or immediately with `force`.
         """
-        self._discoveries.append((packages, related_name))
+        self._pending_discoveries.append((packages, related_name))
         if force:
             self._discover()
 
     def _discover(self) -> None:
-        found, self._discoveries = self._discoveries, []
-        for packages, related_name in found:
+        discoveries, self._pending_discoveries = self._pending_discoveries, []
+        for packages, related_name in discoveries:
             names = packages() if callable(packages) else packages
             for package in _django_packages() if names is None else names:
                 _import_related(package, related_name)
@@ -291,8 +291,8 @@ class Celery:
         return task.ignores_result if task is not None else bool(self.conf.task_ignore_result)
 
     def tracks_started(self, name: str) -> bool:
-        own = getattr(self.tasks.get(name), "track_started", None)
-        return bool(self.conf.task_track_started if own is None else own)
+        task_setting = getattr(self.tasks.get(name), "track_started", None)
+        return bool(self.conf.task_track_started if task_setting is None else task_setting)
 
     def modules_of(self, name: str) -> list[str]:
         """Returns the modules in which to look up the exception classes of a task."""
@@ -340,7 +340,7 @@ def _starmap(task: Any, it: list[Any]) -> list[Any]:
     return [function(*item) for item in it]
 
 
-def _imported(value: Any) -> Any:
+def _import_if_path(value: Any) -> Any:
     if not isinstance(value, str):
         return value
     module, _, name = value.replace(":", ".").rpartition(".")

@@ -32,7 +32,7 @@ INSTEAD = {
     "Request": "use the hooks of app.scheduler",
 }
 _SET_REQUEST = "use task.apply(task_id=..., retries=..., headers=...) to set the request"
-_cached_header = lru_cache(maxsize=1_024)(signature_of)  # Every `delay` checks its arguments.
+_cached_signature = lru_cache(maxsize=1_024)(signature_of)  # Every `delay` checks its arguments.
 
 
 class Task:
@@ -116,7 +116,7 @@ class Task:
             return
         name = getattr(self.run, "__name__", self.name)
         try:
-            (_cached_header if inspect.isroutine(self.run) else signature_of)(self.run).bind(
+            (_cached_signature if inspect.isroutine(self.run) else signature_of)(self.run).bind(
                 *args, **kwargs
             )
         except TypeError as error:
@@ -124,8 +124,8 @@ class Task:
 
     @property
     def ignores_result(self) -> bool:
-        own = self.ignore_result
-        return bool(self.app.conf.task_ignore_result if own is None else own)
+        task_setting = self.ignore_result
+        return bool(self.app.conf.task_ignore_result if task_setting is None else task_setting)
 
     @property
     def is_acked_late(self) -> bool:
@@ -135,20 +135,27 @@ class Task:
     @property
     def survives_crashes(self) -> bool:
         """Whether the task runs again after its pool process has crashed."""
-        own = self.reject_on_worker_lost
-        return bool(self.app.conf.task_reject_on_worker_lost if own is None else own)
+        task_setting = self.reject_on_worker_lost
+        return bool(
+            self.app.conf.task_reject_on_worker_lost if task_setting is None else task_setting
+        )
 
     def takes_failure_details(self, args: Any = (), kwargs: Any = ()) -> bool:
         """Returns whether this task, as an errback with these stored arguments, is called with the
         request, the exception and the traceback rather than with the id of the failed task."""
         parameters = signature_of(self.run).parameters.values()
-        by_position = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-        free = [each for each in parameters if each.kind in by_position and each.name not in kwargs]
+        positional_kinds = (
+            inspect.Parameter.POSITIONAL_ONLY,
+            inspect.Parameter.POSITIONAL_OR_KEYWORD,
+        )
+        unbound = [
+            each for each in parameters if each.kind in positional_kinds and each.name not in kwargs
+        ]
         if inspect.ismethod(self.run) and hasattr(self, "__wrapped__"):
             # Celery gives a task with bind=True only the id, which is not enough for every task.
-            return sum(each.default is each.empty for each in free) - len(args) > 1
-        is_open = any(each.kind is each.VAR_POSITIONAL for each in parameters)
-        return is_open or len(free) - len(args) > 1
+            return sum(each.default is each.empty for each in unbound) - len(args) > 1
+        has_var_args = any(each.kind is each.VAR_POSITIONAL for each in parameters)
+        return has_var_args or len(unbound) - len(args) > 1
 
     # -- sending -----------------------------------------------------------------------------------
 
@@ -175,9 +182,9 @@ class Task:
             raise ValueError("soft_time_limit must be less than or equal to time_limit")
         if self.app.conf.task_always_eager:
             return self.apply(args, kwargs, link, link_error, task_id, **options)
-        asked = {"task_id": task_id, "link": link, "link_error": link_error, **options}
-        given = {name: value for name, value in asked.items() if value is not None}
-        result: AsyncResult = self.app.send_task(self.name, args, kwargs, **given)
+        all_options = {"task_id": task_id, "link": link, "link_error": link_error, **options}
+        set_options = {name: value for name, value in all_options.items() if value is not None}
+        result: AsyncResult = self.app.send_task(self.name, args, kwargs, **set_options)
         return result
 
     def delay_on_commit(self, *args: Any, **kwargs: Any) -> None:
@@ -227,8 +234,8 @@ class Task:
         request = self.request
         if request.called_directly:
             _raise(exc, Retry("Task can be retried"))
-        allowed = self.max_retries if max_retries is None else max_retries
-        if allowed is not None and request.retries >= allowed:
+        retry_limit = self.max_retries if max_retries is None else max_retries
+        if retry_limit is not None and request.retries >= retry_limit:
             message = (
                 f"Can't retry {self.name}[{request.id}] args:{request.args} kwargs:{request.kwargs}"
             )
@@ -238,10 +245,10 @@ class Task:
             _raise(exc, exceeded)
         if eta is not None:
             countdown = max(self.app.seconds_until(eta), 0)
-        pause = self.default_retry_delay if countdown is None else countdown
-        given = {name: value for name, value in options.items() if value is not None}
-        sig = self.signature(*self._retry_arguments(args, kwargs), **given)
-        retry = Retry(exc=exc, when=pause, is_eager=request.is_eager, sig=sig)
+        delay = self.default_retry_delay if countdown is None else countdown
+        set_options = {name: value for name, value in options.items() if value is not None}
+        sig = self.signature(*self._retry_arguments(args, kwargs), **set_options)
+        retry = Retry(exc=exc, when=delay, is_eager=request.is_eager, sig=sig)
         if throw:
             raise retry
         request.wanted_retry = retry
@@ -369,9 +376,9 @@ class Task:
         return self.app.AsyncResult(task_id)
 
 
-def _raise(exc: BaseException | None, other: BaseException) -> NoReturn:
-    """Raises `exc`, or `other` if `exc` is None."""
-    raise exc if exc is not None else other
+def _raise(exc: BaseException | None, fallback: BaseException) -> NoReturn:
+    """Raises `exc`, or `fallback` if `exc` is None."""
+    raise exc if exc is not None else fallback
 
 
 def retrying(task: Task, run: Callable[..., Any]) -> Callable[..., Any]:
@@ -384,10 +391,10 @@ def retrying(task: Task, run: Callable[..., Any]) -> Callable[..., Any]:
         except task.autoretry_for as error:
             if isinstance(error, (Ignore, Reject, Retry, *task.dont_autoretry_for)):
                 raise
-            how = dict(task.retry_kwargs)
+            retry_options = dict(task.retry_kwargs)
             if task.retry_backoff:
-                how["countdown"] = backoff_seconds(task, task.request.retries)
-            raise task.retry(exc=error, **how) from error
+                retry_options["countdown"] = backoff_seconds(task, task.request.retries)
+            raise task.retry(exc=error, **retry_options) from error
 
     return call
 
@@ -395,6 +402,6 @@ def retrying(task: Task, run: Callable[..., Any]) -> Callable[..., Any]:
 def backoff_seconds(task: Task, retries: int) -> int:
     """Returns the delay before a retry. It starts at `retry_backoff` and doubles each time. With
     jitter, the result is a random time up to that delay."""
-    longest = max(1, int(task.retry_backoff)) * 2 ** min(retries, 60)
-    seconds = int(min(longest, task.retry_backoff_max))
+    uncapped = max(1, int(task.retry_backoff)) * 2 ** min(retries, 60)
+    seconds = int(min(uncapped, task.retry_backoff_max))
     return random.randrange(seconds + 1) if task.retry_jitter else seconds

@@ -29,7 +29,7 @@ CONNECT_SECONDS = 5.0
 PORTS = {"http": 2375, "https": 2376}
 
 _VERSION = re.compile(r"\d+\.\d+", re.ASCII)
-_known: dict[str, str] = {}  # The identity of the engine at each address.
+_engine_ids: dict[str, str] = {}  # The identity of the engine at each address.
 
 
 def default_address() -> str:
@@ -37,15 +37,15 @@ def default_address() -> str:
     one."""
     if configured := os.environ.get("DOCKER_HOST"):
         return configured
-    own = os.environ.get("XDG_RUNTIME_DIR", "/nowhere")
+    runtime_dir = os.environ.get("XDG_RUNTIME_DIR", "/nowhere")
     sockets = (
         "/var/run/docker.sock",
         "/run/podman/podman.sock",
-        f"{own}/docker.sock",
-        f"{own}/podman/podman.sock",
+        f"{runtime_dir}/docker.sock",
+        f"{runtime_dir}/podman/podman.sock",
     )
-    found = next((path for path in sockets if Path(path).exists()), sockets[0])
-    return f"unix://{found}"
+    socket_path = next((path for path in sockets if Path(path).exists()), sockets[0])
+    return f"unix://{socket_path}"
 
 
 class EngineApi:
@@ -54,23 +54,23 @@ class EngineApi:
     def __init__(self, address: str = "") -> None:
         self.address = address or default_address()
         self._session: aiohttp.ClientSession | None = None
-        self._where = _known.get(self.address, "")
+        self._engine_id = _engine_ids.get(self.address, "")
         self.has_init = True  # Until the engine reports that it has no init program.
-        self._pinned = os.environ.get("DOCKER_API_VERSION", "").removeprefix("v")
-        if self._pinned and not _VERSION.fullmatch(self._pinned):
+        self._pinned_version = os.environ.get("DOCKER_API_VERSION", "").removeprefix("v")
+        if self._pinned_version and not _VERSION.fullmatch(self._pinned_version):
             raise ValueError(
-                f"DOCKER_API_VERSION is {self._pinned!r}. Set it to a version such as "
+                f"DOCKER_API_VERSION is {self._pinned_version!r}. Set it to a version such as "
                 f"{NEWEST_VERSION}, or unset it to negotiate the version."
             )
-        self._version = self._pinned
+        self._version = self._pinned_version
         parts = urlsplit(self.address)
         self._socket = parts.path if parts.scheme == "unix" else ""
         self._tls = _tls() if os.environ.get("DOCKER_TLS_VERIFY") and not self._socket else None
         scheme = "https" if self._tls is not None or parts.scheme == "https" else "http"
-        self._base = "http://engine"
+        self._base_url = "http://engine"
         if parts.scheme in ("tcp", "http", "https") and parts.hostname:
             host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-            self._base = f"{scheme}://{host}:{parts.port or PORTS[scheme]}"
+            self._base_url = f"{scheme}://{host}:{parts.port or PORTS[scheme]}"
         elif not self._socket:
             raise ValueError(
                 f"DOCKER_HOST is {self.address!r}, which is not supported. Use an address such as "
@@ -80,7 +80,7 @@ class EngineApi:
     async def where(self, seconds: float = ANSWER_SECONDS) -> str:
         """Returns the engine's host name and data directory, which identify it among all
         workers."""
-        if not self._where:
+        if not self._engine_id:
             reply = await self.call("GET", "/info", seconds=seconds)
             info = reply.body
             if not reply.is_ok:
@@ -93,9 +93,9 @@ class EngineApi:
                     f"The server at {self.address} does not answer like Docker or Podman. Check "
                     "DOCKER_HOST."
                 )
-            self._where = f"{info.get('Name', '')}:{info.get('DockerRootDir', '')}"
-            _known[self.address] = self._where
-        return self._where
+            self._engine_id = f"{info.get('Name', '')}:{info.get('DockerRootDir', '')}"
+            _engine_ids[self.address] = self._engine_id
+        return self._engine_id
 
     async def call(
         self,
@@ -113,8 +113,8 @@ class EngineApi:
         """
         async with self.open(
             method, path, body, seconds=seconds, headers=headers, query=query
-        ) as answer:
-            return await reply_of(answer)
+        ) as response:
+            return await reply_of(response)
 
     @asynccontextmanager
     async def open(
@@ -131,24 +131,24 @@ class EngineApi:
         timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
         try:
             version = self._version or await self._negotiate(seconds or ANSWER_SECONDS)
-            async with self._opened().request(
+            async with self._get_session().request(
                 method,
-                f"{self._base}/v{version}{path}",
+                f"{self._base_url}/v{version}{path}",
                 params=query,
                 data=None if body is None else msgspec.json.encode(body),
                 headers={"Content-Type": "application/json", **(headers or {})},
                 timeout=timeout,
-            ) as answer:
-                await self._raise_if_temporary(answer)
-                yield answer
+            ) as response:
+                await self._raise_if_temporary(response)
+                yield response
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            why = str(error) or type(error).__name__
+            reason = str(error) or type(error).__name__
             if isinstance(error, TimeoutError):
-                why = "the request timed out"
+                reason = "the request timed out"
             elif isinstance(error, aiohttp.ClientPayloadError):
-                why = "the connection broke"
+                reason = "the connection broke"
             raise EngineUnavailable(
-                f"Cannot reach the container engine at {self.address}: {why}"
+                f"Cannot reach the container engine at {self.address}: {reason}"
             ) from error
 
     async def _negotiate(self, seconds: float) -> str:
@@ -156,32 +156,34 @@ class EngineApi:
         client does.
         """
         timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
-        async with self._opened().get(f"{self._base}/_ping", timeout=timeout) as answer:
-            await self._raise_if_temporary(answer)
-            offered = answer.headers.get("Api-Version", "")
-        if not _VERSION.fullmatch(offered):
-            offered = OLDEST_VERSION
-        self._version = min(offered, NEWEST_VERSION, key=lambda text: [*map(int, text.split("."))])
+        async with self._get_session().get(f"{self._base_url}/_ping", timeout=timeout) as response:
+            await self._raise_if_temporary(response)
+            server_version = response.headers.get("Api-Version", "")
+        if not _VERSION.fullmatch(server_version):
+            server_version = OLDEST_VERSION
+        self._version = min(
+            server_version, NEWEST_VERSION, key=lambda text: [*map(int, text.split("."))]
+        )
         return self._version
 
-    async def _raise_if_temporary(self, answer: aiohttp.ClientResponse) -> None:
-        if answer.status not in (400, *TEMPORARY):
+    async def _raise_if_temporary(self, response: aiohttp.ClientResponse) -> None:
+        if response.status not in (400, *TEMPORARY):
             return
-        message = (await reply_of(answer)).message[:500]
-        if answer.status != 400:
-            await wait_as_asked(answer)
+        message = (await reply_of(response)).message[:500]
+        if response.status != 400:
+            await wait_as_asked(response)
             raise EngineUnavailable(
-                f"The container engine at {self.address} answered {answer.status}: {message}"
+                f"The container engine at {self.address} answered {response.status}: {message}"
             )
         if message.startswith("client version"):  # The engine may just have been upgraded.
-            self._version = self._pinned
-            advice = " Change or unset DOCKER_API_VERSION." if self._pinned else ""
+            self._version = self._pinned_version
+            advice = " Change or unset DOCKER_API_VERSION." if self._pinned_version else ""
             raise EngineUnavailable(
                 f"The container engine at {self.address} rejected the API version: "
                 f"{message}{advice}"
             )
 
-    def _opened(self) -> aiohttp.ClientSession:
+    def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None:
             connector: aiohttp.BaseConnector
             if self._socket:

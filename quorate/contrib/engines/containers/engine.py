@@ -59,7 +59,7 @@ class ContainerEngine:
         self.where = where
         self._notify = notify
         self._api = api
-        self._asked = asked
+        self._task_payload = asked
         self._rules = rules
         self._reader: LogReader | None = None
 
@@ -73,7 +73,7 @@ class ContainerEngine:
         state = await self._state(name)
         is_new, may_have_init = state is None, state is not None or self._api.has_init
         if state is None:
-            body = creation_of(self._asked, self._rules, environment)
+            body = creation_of(self._task_payload, self._rules, environment)
             # As process 1, a program without a signal handler would ignore SIGTERM.
             body["HostConfig"]["Init"] = self._api.has_init
             await self._create(name, body)
@@ -84,20 +84,20 @@ class ContainerEngine:
             await self.remove(name)
             if may_have_init and self._lacks_init(reply):
                 return await self.start(name, environment)
-            raise _refusal(f"The container could not be started: {_brief(reply)}", reply)
+            raise _refusal(f"The container could not be started: {_short_message(reply)}", reply)
         return is_new
 
     async def _create(self, name: str, body: dict[str, Any]) -> None:
-        if self._asked.pull == "always":
+        if self._task_payload.pull == "always":
             await self._pull()
         reply = await self._try_create(name, body)
-        if reply.status == 404 and self._asked.pull == "missing":
+        if reply.status == 404 and self._task_payload.pull == "missing":
             await self._pull()
             reply = await self._try_create(name, body)
         if reply.status == 404:
             raise EngineRefused(
-                f"The container engine does not have the image {self._asked.image}. Pull or build "
-                "it there."
+                f"The container engine does not have the image {self._task_payload.image}. Pull or "
+                "build it there."
             )
         if not reply.is_ok:
             if await self._state(name) is not None:  # An earlier request has created it.
@@ -105,7 +105,7 @@ class ContainerEngine:
                     f"The container engine is already creating the container {name}, after an "
                     "earlier request."
                 )
-            raise _refusal(f"The container could not be created: {_brief(reply)}", reply)
+            raise _refusal(f"The container could not be created: {_short_message(reply)}", reply)
 
     async def _post(self, path: str, body: Any = None, **query: str) -> Reply:
         request = partial(self._api.call, "POST", path, body, seconds=None, query=query)
@@ -135,8 +135,8 @@ class ContainerEngine:
     async def _pull(self) -> None:
         """Pulls the image. If the login cannot be read, the pull is anonymous, because the image
         may be public."""
-        self._notify(f"Pulling the image {self._asked.image}")
-        name, tag = tagged(self._asked.image)
+        self._notify(f"Pulling the image {self._task_payload.image}")
+        name, tag = tagged(self._task_payload.image)
         headers, note = {}, ""
         try:
             headers = await asyncio.to_thread(login_headers, name)
@@ -150,11 +150,15 @@ class ContainerEngine:
             )
         async with self._api.open(
             "POST", "/images/create", headers=headers, query={"fromImage": name, "tag": tag}
-        ) as answer:
-            error = await _pull_error(answer)
+        ) as response:
+            error = await _pull_error(response)
         if error:
-            kind = EngineRefused if _contains_any(error, UNKNOWN) and not note else WorkFailed
-            raise kind(f"The image {self._asked.image} could not be pulled: {error}{note}")
+            error_class = (
+                EngineRefused if _contains_any(error, UNKNOWN) and not note else WorkFailed
+            )
+            raise error_class(
+                f"The image {self._task_payload.image} could not be pulled: {error}{note}"
+            )
 
     # -- follow ----------------------------------------------------------------------------------
 
@@ -181,13 +185,14 @@ class ContainerEngine:
         if since := reader.since:
             query["since"] = since
         path, seconds = f"/containers/{name}/logs", None if follow else LOG_SECONDS
-        async with self._api.open("GET", path, query=query, seconds=seconds) as answer:
-            if answer.status != 200:
-                why = _brief(await reply_of(answer))
+        async with self._api.open("GET", path, query=query, seconds=seconds) as response:
+            if response.status != 200:
+                why = _short_message(await reply_of(response))
                 raise EngineUnavailable(
-                    f"The container engine answered {answer.status} for the container's log: {why}"
+                    f"The container engine answered {response.status} for the container's log: "
+                    f"{why}"
                 )
-            async for line in reader.lines(answer.content):
+            async for line in reader.lines(response.content):
                 yield line
 
     async def ended(self, name: str) -> Ended:
@@ -200,7 +205,7 @@ class ContainerEngine:
                 "follows it again."
             )
         code = int(state.get("ExitCode") or 0)
-        limit = self._asked.memory
+        limit = self._task_payload.memory
         if state.get("OOMKilled") and code:
             return Ended(code, f"The container needed more memory than {limit or 'the host has'}")
         if code == KILLED:
@@ -217,7 +222,7 @@ class ContainerEngine:
             return None
         if not reply.is_ok or not isinstance(reply.body, dict):
             raise EngineUnavailable(
-                f"Docker or Podman could not inspect the container {name}: {_brief(reply)}"
+                f"Docker or Podman could not inspect the container {name}: {_short_message(reply)}"
             )
         state: dict[str, Any] = reply.body["State"]
         return state
@@ -243,7 +248,7 @@ async def remove(api: EngineApi, name: str) -> None:
     reply = await api.call("DELETE", f"/containers/{name}", query=query, seconds=REMOVE_SECONDS)
     if not reply.is_ok and reply.status not in (404, 409):
         raise EngineUnavailable(
-            f"Docker or Podman could not remove the container {name}: {_brief(reply)}"
+            f"Docker or Podman could not remove the container {name}: {_short_message(reply)}"
         )
 
 
@@ -252,7 +257,9 @@ async def names_of_all(api: EngineApi) -> list[str]:
     query: dict[str, str | int] = {"all": 1, "filters": json.dumps({"label": ["quorate.job"]})}
     reply = await api.call("GET", "/containers/json", query=query)
     if not reply.is_ok:
-        raise EngineUnavailable(f"Docker or Podman could not list its containers: {_brief(reply)}")
+        raise EngineUnavailable(
+            f"Docker or Podman could not list its containers: {_short_message(reply)}"
+        )
     return [name.removeprefix("/") for each in reply.body for name in each["Names"]]
 
 
@@ -260,7 +267,7 @@ def _is_running(state: Mapping[str, Any] | None) -> bool:
     return state is not None and bool(state.get("Running") or state.get("Status") in NOT_ENDED)
 
 
-def _brief(reply: Reply) -> str:
+def _short_message(reply: Reply) -> str:
     return reply.message[:500]
 
 
@@ -275,15 +282,15 @@ def _refusal(message: str, reply: Reply) -> Exception:
     return (EngineRefused if is_final else WorkFailed)(message)
 
 
-async def _pull_error(answer: ClientResponse) -> str:
+async def _pull_error(response: ClientResponse) -> str:
     """Returns the error of a pull, or "". A pull streams JSON lines, and the last one decides."""
-    if answer.status >= 400:
-        return _brief(await reply_of(answer))
-    last = b""
-    async for line in answer.content:
-        last = line.strip() or last
+    if response.status >= 400:
+        return _short_message(await reply_of(response))
+    last_line = b""
+    async for line in response.content:
+        last_line = line.strip() or last_line
     try:
-        event = msgspec.json.decode(last, type=dict[str, Any]) if last else {}
+        event = msgspec.json.decode(last_line, type=dict[str, Any]) if last_line else {}
     except msgspec.DecodeError:
         raise EngineUnavailable(
             "The container engine's response to an image pull was cut off."
@@ -310,9 +317,9 @@ def login_headers(image: str) -> dict[str, str]:
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        kind = type(error).__name__  # The message could quote a password.
+        error_type = type(error).__name__  # The message could quote a password.
         raise LoginError(
-            f"The login for the image registry {registry} in {path} cannot be read ({kind})."
+            f"The login for the image registry {registry} in {path} cannot be read ({error_type})."
         ) from None
     if not login:
         return {}
@@ -327,8 +334,8 @@ def _host(address: str) -> str:
 
 
 def _from_file(auths: Mapping[str, Any], registry: str) -> dict[str, str]:
-    similar = (entry for key, entry in auths.items() if _host(key) == _host(registry))
-    entry = auths.get(registry) or next(similar, None) or {}
+    same_host = (entry for key, entry in auths.items() if _host(key) == _host(registry))
+    entry = auths.get(registry) or next(same_host, None) or {}
     fields = ("username", "password", "identitytoken", "registrytoken")
     login = {name: entry[name] for name in fields if entry.get(name)}
     if entry.get("auth"):
@@ -340,7 +347,7 @@ def _from_file(auths: Mapping[str, Any], registry: str) -> dict[str, str]:
 def _from_helper(helper: str, registry: str) -> dict[str, str]:
     program = f"docker-credential-{helper}"
     try:
-        ended = subprocess.run(
+        process = subprocess.run(
             [program, "get"], input=registry,
             capture_output=True, text=True, check=False, timeout=CREDENTIAL_HELPER_SECONDS,
         )  # fmt: skip
@@ -348,12 +355,16 @@ def _from_helper(helper: str, registry: str) -> dict[str, str]:
         raise LoginError(
             f"The Docker credential helper {program} could not be run: {error}"
         ) from None
-    if ended.returncode:
-        message = (ended.stdout + ended.stderr).strip()
+    if process.returncode:
+        message = (process.stdout + process.stderr).strip()
         if "credentials not found" in message:
             return {}
         raise LoginError(f"The Docker credential helper {program} failed: {message[-300:]}")
-    found = json.loads(ended.stdout)
-    if found["Username"] == "<token>":
-        return {"identitytoken": found["Secret"]}
-    return {"username": found["Username"], "password": found["Secret"]} if found["Secret"] else {}
+    credentials = json.loads(process.stdout)
+    if credentials["Username"] == "<token>":
+        return {"identitytoken": credentials["Secret"]}
+    return (
+        {"username": credentials["Username"], "password": credentials["Secret"]}
+        if credentials["Secret"]
+        else {}
+    )

@@ -39,7 +39,7 @@ class Place:
         counted, _, newest = text.partition("@")
         since, _, count = counted.partition(":")
         self.since = int(since or 0)
-        self._skipped = int(count or 0)  # Frames from `since` on that were already read.
+        self._frames_to_skip = int(count or 0)  # Frames from `since` on that were already read.
         self._newest = int(newest or 0)  # In nanoseconds. Older workers did not save it.
         self._counts: dict[int, int] = {}  # Frames per second.
         self._count = 0
@@ -52,10 +52,10 @@ class Place:
         if second >= self.since:
             self._counts[second] = self._counts.get(second, 0) + 1
             self._count += 1
-        if self._skipped and not 0 < self._newest < time:
-            self._skipped -= 1
+        if self._frames_to_skip and not 0 < self._newest < time:
+            self._frames_to_skip -= 1
             return False
-        self._skipped, self._newest = 0, max(self._newest, time)
+        self._frames_to_skip, self._newest = 0, max(self._newest, time)
         if second > self.since + 2 * OVERLAP_SECONDS:
             self.since = second - OVERLAP_SECONDS
             for old in [each for each in self._counts if each < self.since]:
@@ -73,54 +73,54 @@ def _second(time: bytes, zone: bytes) -> int:
 
 def timed(frame: bytes) -> tuple[int, int]:
     """Returns the timestamp in nanoseconds and the offset of the text, or zeros if it has none."""
-    found = _TIME.match(frame)
-    if found is None:
+    match = _TIME.match(frame)
+    if match is None:
         return 0, 0
-    time, fraction, zone = found.groups()
-    return _second(time, zone) * SECOND + int((fraction or b"").ljust(9, b"0")), found.end()
+    time, fraction, zone = match.groups()
+    return _second(time, zone) * SECOND + int((fraction or b"").ljust(9, b"0")), match.end()
 
 
 class LogReader:
     """Joins frames into lines. It keeps incomplete lines from one response to the next."""
 
     def __init__(self, after: str) -> None:
-        self._after = after  # The position after the last frame.
-        self._begun = {False: b"", True: b""}  # For stdout and for stderr.
+        self._position = after  # The position after the last frame.
+        self._partial_lines = {False: b"", True: b""}  # For stdout and for stderr.
 
     @property
     def since(self) -> int:
         """The Unix time in seconds from which to request the log next, or 0 for the whole log."""
-        return Place(self._after).since
+        return Place(self._position).since
 
     async def lines(self, body: Readable) -> AsyncIterator[Line]:
         """Yields the new lines of a response. Raises EngineUnavailable if the response is
         damaged."""
-        place = Place(self._after)
+        position = Place(self._position)
         while True:
-            head = b""
+            header = b""
             try:
-                head = await body.readexactly(HEAD_BYTES)
-                frame = await body.readexactly(int.from_bytes(head[4:]))
+                header = await body.readexactly(HEAD_BYTES)
+                frame = await body.readexactly(int.from_bytes(header[4:]))
             except IncompleteReadError as error:
-                if head or error.partial:
+                if header or error.partial:
                     raise EngineUnavailable(
                         "The container's log stream was cut off in the middle of a frame."
                     ) from None
                 return
-            if head[0] == ENGINE_ERROR:
+            if header[0] == ENGINE_ERROR:
                 raise EngineUnavailable(frame.decode(errors="replace").strip()[:500])
             time, start = timed(frame)
-            if not time or not place.pass_frame(time):
+            if not time or not position.pass_frame(time):
                 continue
-            self._after, is_error = str(place), head[0] == STDERR
-            text = self._begun[is_error] = self._begun[is_error] + frame[start:]
+            self._position, is_error = str(position), header[0] == STDERR
+            text = self._partial_lines[is_error] = self._partial_lines[is_error] + frame[start:]
             if text.endswith(b"\n") or len(text) > LINE_BYTES_MAX:
                 yield self._line(is_error)
 
     def rest(self) -> list[Line]:
         """Returns the lines that the program left without a line break when it ended."""
-        return [self._line(is_error) for is_error in (False, True) if self._begun[is_error]]
+        return [self._line(is_error) for is_error in (False, True) if self._partial_lines[is_error]]
 
     def _line(self, is_error: bool) -> Line:
-        text, self._begun[is_error] = self._begun[is_error], b""
-        return Line(text.rstrip(b"\r\n").decode(errors="replace"), self._after, is_error)
+        text, self._partial_lines[is_error] = self._partial_lines[is_error], b""
+        return Line(text.rstrip(b"\r\n").decode(errors="replace"), self._position, is_error)

@@ -64,10 +64,10 @@ class ContainerOptions(
         """The memory limit in bytes, or 0 if there is no limit."""
         if self.memory is None:
             return 0
-        found = round(parse_size(str(self.memory)))
-        if found < 1:
+        size = round(parse_size(str(self.memory)))
+        if size < 1:
             raise ValueError("memory must be a positive size, such as 512MB")
-        return found
+        return size
 
 
 class ContainerPayload(ContainerOptions, kw_only=True):
@@ -86,13 +86,13 @@ class ContainerPayload(ContainerOptions, kw_only=True):
 def split_volume(text: str) -> tuple[str, str, Sequence[str]]:
     """Returns the host path or volume name, the path in the container, and the mount options."""
     source, _, rest = text.partition(":")
-    place, _, modes = rest.partition(":")
-    given = modes.split(",") if modes else []
-    if not source or not place.startswith("/") or not MODES.issuperset(given):
+    mount_path, _, modes = rest.partition(":")
+    mount_options = modes.split(",") if modes else []
+    if not source or not mount_path.startswith("/") or not MODES.issuperset(mount_options):
         raise ValueError(
             f"{text!r} is not a valid volume. Write /host/path:/path:ro or name:/path."
         )
-    return source, place, given
+    return source, mount_path, mount_options
 
 
 def tagged(image: str) -> tuple[str, str]:
@@ -131,34 +131,34 @@ def creation_of(
     command, entrypoint = asked.command, asked.entrypoint
     if isinstance(command, str):
         command, entrypoint = [command], entrypoint or SHELL
-    host: dict[str, Any] = {
+    host_config: dict[str, Any] = {
         "Binds": asked.volumes,
         "LogConfig": {"Type": "json-file"},  # Other log drivers may not be readable.
     }
     if asked.memory_bytes:
-        host["Memory"] = host["MemorySwap"] = asked.memory_bytes
+        host_config["Memory"] = host_config["MemorySwap"] = asked.memory_bytes
     if asked.cpu is not None:
-        host["NanoCpus"] = round(asked.cpu * CPU_SHARES)
+        host_config["NanoCpus"] = round(asked.cpu * CPU_SHARES)
     if asked.gpus is not None:
         count = -1 if asked.gpus == "all" else asked.gpus
-        host["DeviceRequests"] = [{"Count": count, "Capabilities": [["gpu"]]}]
+        host_config["DeviceRequests"] = [{"Count": count, "Capabilities": [["gpu"]]}]
     if rules.network:
-        host["NetworkMode"] = rules.network
-    made: dict[str, Any] = {
+        host_config["NetworkMode"] = rules.network
+    body: dict[str, Any] = {
         "Image": asked.image,
         "Env": [f"{name}={value}" for name, value in {**environment, **asked.env}.items()],
         "Labels": {
             "quorate.job": environment["QUORATE_JOB_ID"],
             "quorate.task": environment["QUORATE_TASK"],
         },
-        "HostConfig": host,
+        "HostConfig": host_config,
     }
     if command is not None:
-        made["Cmd"] = command
+        body["Cmd"] = command
     if entrypoint is not None:
-        made["Entrypoint"] = [entrypoint] if isinstance(entrypoint, str) else entrypoint
+        body["Entrypoint"] = [entrypoint] if isinstance(entrypoint, str) else entrypoint
     if asked.user:
-        made["User"] = asked.user
+        body["User"] = asked.user
     if asked.workdir:
-        made["WorkingDir"] = asked.workdir
-    return made
+        body["WorkingDir"] = asked.workdir
+    return body

@@ -30,8 +30,8 @@ def require_dask() -> None:
     try:
         import distributed  # noqa: F401
     except ImportError:
-        messages = "Dask jobs need the package `distributed`: pip install 'quorate[dask]'"
-        raise QuorateError(messages) from None
+        message = "Dask jobs need the package `distributed`: pip install 'quorate[dask]'"
+        raise QuorateError(message) from None
 
 
 class DaskCluster:
@@ -49,7 +49,7 @@ class DaskCluster:
             if self._is_closed:
                 raise EngineUnavailable("The worker is stopping, so it does not connect to Dask.")
             if self._client is not None and self._client.status != "running":
-                await self._hang_up()
+                await self._disconnect()
             if self._client is None:
                 from distributed import Client
 
@@ -66,8 +66,8 @@ class DaskCluster:
             async with asyncio.timeout(seconds):
                 return await call
         except (OSError, TimeoutError) as error:  # Dask's connection errors are OSErrors.
-            messages = str(error) or type(error).__name__
-            raise EngineUnavailable(f"Cannot reach Dask at {self.address}: {messages}") from error
+            message = str(error) or type(error).__name__
+            raise EngineUnavailable(f"Cannot reach Dask at {self.address}: {message}") from error
         except (CancelledError, RuntimeError) as error:
             # Dask raises these for the futures and calls of a client that has lost its connection.
             if isinstance(error, RuntimeError) and self._is_connected():
@@ -89,9 +89,9 @@ class DaskCluster:
         new one.
         """
         self._is_closed = True
-        await self._hang_up()
+        await self._disconnect()
 
-    async def _hang_up(self) -> None:
+    async def _disconnect(self) -> None:
         client, self._client = self._client, None
         if client is not None:
             await client.close()
@@ -103,7 +103,7 @@ class DaskEngine:
     def __init__(self, cluster: DaskCluster, asked: DaskPayload) -> None:
         self.where = cluster.address
         self._cluster = cluster
-        self._asked = asked
+        self._task_payload = asked
         self._future: Any = None  # The future that `lines` has followed.
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
@@ -112,15 +112,15 @@ class DaskEngine:
         if await self._cluster.found(name) is not None:
             return False
         client = await self._cluster.client()
-        variables = {**environment, **self._asked.env}
+        variables = {**environment, **self._task_payload.env}
         future = client.submit(
             remote_code.working(),
             name,
-            self._asked.command,
+            self._task_payload.command,
             variables,
             key=name,
             pure=False,
-            resources=self._asked.resources or None,
+            resources=self._task_payload.resources or None,
         )
         await self._cluster.asked(client.publish_dataset(future, name=name))
         return True
@@ -135,10 +135,10 @@ class DaskEngine:
         if future is None:
             return
         client = await self._cluster.client()
-        news: asyncio.Queue[Any] = asyncio.Queue()
-        client.subscribe_topic(name, news.put_nowait)
-        over = asyncio.ensure_future(_over(future))
-        over.add_done_callback(lambda _: news.put_nowait(None))
+        events: asyncio.Queue[Any] = asyncio.Queue()
+        client.subscribe_topic(name, events.put_nowait)
+        completion = asyncio.ensure_future(_wait_done(future))
+        completion.add_done_callback(lambda _: events.put_nowait(None))
         log, has_received = _Log(after), False
         try:
             # Only the delivery of an unread line proves that the subscription is active.
@@ -149,15 +149,15 @@ class DaskEngine:
                     break
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_SECONDS):
-                        event = await news.get()
+                        event = await events.get()
                     has_received = event is None or log.is_unread(event)
-            while event is not None and (event := await news.get()) is not None:
+            while event is not None and (event := await events.get()) is not None:
                 for line in log.read([event]):
                     yield line
             for line in log.read(await self._cluster.asked(client.get_events(name))):
                 yield line
         finally:
-            over.cancel()
+            completion.cancel()
             if client.status == "running":
                 client.unsubscribe_topic(name)
 
@@ -193,10 +193,10 @@ async def stop(cluster: DaskCluster, name: str, grace_seconds: float) -> None:
     because Dask cannot interrupt a task that has started.
     """
     client, future = await cluster.client(), await cluster.found(name)
-    busy = await cluster.asked(client.processing())
-    if workers := [address for address, keys in busy.items() if name in keys]:
-        ends = client.run(remote_code.ending(), name, grace_seconds, workers=workers)
-        await cluster.asked(ends, grace_seconds + END_SECONDS)
+    processing = await cluster.asked(client.processing())
+    if workers := [address for address, keys in processing.items() if name in keys]:
+        stop_call = client.run(remote_code.ending(), name, grace_seconds, workers=workers)
+        await cluster.asked(stop_call, grace_seconds + END_SECONDS)
     elif future is not None:
         await cluster.asked(client.cancel([future], force=True))
 
@@ -224,7 +224,7 @@ def _is_disconnected(future: Any) -> bool:
     return bool(future.status == "cancelled" and is_dropped)
 
 
-async def _over(future: Any) -> None:
+async def _wait_done(future: Any) -> None:
     """Waits until the future has finished or failed. `distributed.wait` would need a default
     client.
     """
@@ -243,19 +243,19 @@ class _Log:
         self._read = {self._run: int(count or 0)}
 
     def is_unread(self, event: Any) -> bool:
-        run, first, lines = event[1]
-        return bool(first + len(lines) > self._read.get(run, 0))
+        run, offset, lines = event[1]
+        return bool(offset + len(lines) > self._read.get(run, 0))
 
     def read(self, events: Iterable[Any]) -> Iterable[Line]:
         messages = [message for _, message in events]
         runs = [message[0] for message in messages]
         if self._run in runs:  # Earlier runs have been read completely.
             messages = messages[runs.index(self._run) :]
-        for run, first, lines in messages:
+        for run, offset, lines in messages:
             if self._run and run not in self._read:  # Dask has lost a worker and repeats the task.
                 self._run, self._read[run] = run, 0
                 yield restart_notice(f"{run}:0")
-            for number, text in enumerate(lines, first + 1):
+            for number, text in enumerate(lines, offset + 1):
                 if number > self._read.get(run, 0):
                     self._read[run] = number
                     self._run = run

@@ -26,31 +26,33 @@ def working() -> Callable[..., int]:
         from distributed import get_worker
 
         worker = get_worker()
-        here = {"PYTHONUNBUFFERED": "1", "DASK_SCHEDULER_ADDRESS": worker.scheduler.address}
+        worker_env = {"PYTHONUNBUFFERED": "1", "DASK_SCHEDULER_ADDRESS": worker.scheduler.address}
         argv = ["/bin/sh", "-c", command] if isinstance(command, str) else command
         process = subprocess.Popen(
             [sys.executable if argv[0] == "python" else argv[0], *argv[1:]],
-            env={**os.environ, **here, **variables},
+            env={**os.environ, **worker_env, **variables},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
-        works = worker.__dict__.setdefault("quorate_works", {})
-        works[name] = process
-        run, number, begun = uuid.uuid4().hex[:12], 0, b""
+        processes = worker.__dict__.setdefault("quorate_works", {})
+        processes[name] = process
+        run_id, line_count, partial_line = uuid.uuid4().hex[:12], 0, b""
         try:
             while chunk := os.read(process.stdout.fileno(), 64 * 1024):  # type: ignore[union-attr]
-                *ended, begun = (begun + chunk).split(b"\n")
-                if ended:
-                    lines = [line.decode(errors="replace") for line in ended]
-                    worker.log_event(name, [run, number, lines])
-                    number += len(lines)
-            if begun:
-                worker.log_event(name, [run, number, [begun.decode(errors="replace")]])
+                *complete_lines, partial_line = (partial_line + chunk).split(b"\n")
+                if complete_lines:
+                    lines = [line.decode(errors="replace") for line in complete_lines]
+                    worker.log_event(name, [run_id, line_count, lines])
+                    line_count += len(lines)
+            if partial_line:
+                worker.log_event(
+                    name, [run_id, line_count, [partial_line.decode(errors="replace")]]
+                )
             return process.wait()
         finally:
-            del works[name]
+            del processes[name]
 
     return work
 
@@ -63,9 +65,9 @@ def ending() -> Callable[..., Any]:
         process = dask_worker.__dict__.get("quorate_works", {}).get(name)
         if process is None:
             return
-        for number, seconds in ((signal.SIGTERM, grace_seconds), (signal.SIGKILL, 5.0)):
+        for signum, seconds in ((signal.SIGTERM, grace_seconds), (signal.SIGKILL, 5.0)):
             if process.poll() is None:
-                os.killpg(process.pid, number)
+                os.killpg(process.pid, signum)
             for _ in range(round(seconds * 20)):
                 if process.poll() is not None:
                     break

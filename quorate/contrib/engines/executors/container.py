@@ -33,20 +33,22 @@ class ContainerJob(Delegated):
     async def start(self, payload: bytes, get_context: GetContext) -> Any:
         """Runs the container. Returns the result that its program reports, or else the same output
         as the task `command`."""
-        asked: ContainerPayload = read_payload(payload, _decoder, "container")
+        task_payload: ContainerPayload = read_payload(payload, _decoder, "container")
         rules, api = self._tools.containers, self._tools.container_engine()
-        check_allowed(rules, asked)
+        check_allowed(rules, task_payload)
         context = get_context()
 
         def report_progress(text: str) -> None:
             context.progress(message=text)
 
         try:
-            where = await retry_while_unavailable(api.where)
+            engine_id = await retry_while_unavailable(api.where)
         except asyncio.CancelledError:
             raise asyncio.CancelledError from None  # The traceback would tell the user nothing.
-        engine = ContainerEngine(api, where, asked, rules, report_progress)
-        return await self.follow(context, engine, asked.payload, grace_seconds=asked.stop_seconds)
+        engine = ContainerEngine(api, engine_id, task_payload, rules, report_progress)
+        return await self.follow(
+            context, engine, task_payload.payload, grace_seconds=task_payload.stop_seconds
+        )
 
     async def left(self) -> Iterable[str]:
         return await names_of_all(self._tools.container_engine())

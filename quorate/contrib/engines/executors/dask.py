@@ -37,10 +37,10 @@ class DaskJob(Delegated):
         `command`."""
         from ..dask.engine import DaskEngine
 
-        asked: DaskPayload = read_payload(payload, _decoder, "dask")
-        engine = DaskEngine(self._cluster, asked)
+        task_payload: DaskPayload = read_payload(payload, _decoder, "dask")
+        engine = DaskEngine(self._cluster, task_payload)
         return await self.follow(
-            get_context(), engine, asked.payload, grace_seconds=asked.stop_seconds
+            get_context(), engine, task_payload.payload, grace_seconds=task_payload.stop_seconds
         )
 
     async def left(self) -> Iterable[str]:

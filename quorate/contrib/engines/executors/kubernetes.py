@@ -40,14 +40,16 @@ class KubernetesJob(Delegated):
         task `command`."""
         from ..kubernetes.engine import KubernetesEngine
 
-        asked: KubernetesPayload = read_payload(payload, _decoder, "kubernetes")
+        task_payload: KubernetesPayload = read_payload(payload, _decoder, "kubernetes")
         context = get_context()
 
         def report_progress(text: str) -> None:
             context.progress(message=text or "The program is running.")
 
-        engine = KubernetesEngine(self._api, asked, report_progress)
-        return await self.follow(context, engine, asked.payload, grace_seconds=asked.stop_seconds)
+        engine = KubernetesEngine(self._api, task_payload, report_progress)
+        return await self.follow(
+            context, engine, task_payload.payload, grace_seconds=task_payload.stop_seconds
+        )
 
     async def left(self) -> Iterable[str]:
         from ..kubernetes.engine import names_of_all

@@ -37,10 +37,10 @@ class RayJob(Delegated):
         `command`."""
         from ..ray.engine import RayEngine
 
-        asked: RayPayload = read_payload(payload, _decoder, "ray")
-        engine = RayEngine(self._api, asked)
+        task_payload: RayPayload = read_payload(payload, _decoder, "ray")
+        engine = RayEngine(self._api, task_payload)
         return await self.follow(
-            get_context(), engine, asked.payload, grace_seconds=asked.stop_seconds
+            get_context(), engine, task_payload.payload, grace_seconds=task_payload.stop_seconds
         )
 
     async def left(self) -> Iterable[str]:

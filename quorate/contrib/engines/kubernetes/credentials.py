@@ -56,17 +56,17 @@ class RenewingToken:
     """Replaces `Access.tls` if a plug-in has returned a client certificate."""
 
     def __init__(self) -> None:
-        self._token, self._until = "", 0.0
+        self._token, self._expires_at = "", 0.0
         self._lock = threading.Lock()
 
     def __call__(self) -> str:
         with self._lock:
-            if time.time() >= self._until:
-                self._token, self._until = self._fetch()
+            if time.time() >= self._expires_at:
+                self._token, self._expires_at = self._fetch()
             return self._token
 
     def expire(self) -> None:
-        self._until = 0.0
+        self._expires_at = 0.0
 
     def _fetch(self) -> tuple[str, float]:
         """Returns the token and the timestamp until which it is valid. Raises OSError."""
@@ -101,7 +101,7 @@ class _Plugin(RenewingToken):
     def _fetch(self) -> tuple[str, float]:
         plugin = self._command[0]
         try:
-            ended = subprocess.run(
+            process = subprocess.run(
                 self._command, env={**os.environ, **self._env}, stdin=subprocess.DEVNULL,
                 capture_output=True, text=True, check=False, timeout=PLUGIN_SECONDS,
             )  # fmt: skip
@@ -110,28 +110,28 @@ class _Plugin(RenewingToken):
                 f"The kubeconfig's credential plug-in {plugin} did not finish within "
                 f"{PLUGIN_SECONDS:g} s."
             ) from None
-        if ended.returncode:
+        if process.returncode:
             raise OSError(
                 f"The kubeconfig's credential plug-in {plugin} failed: "
-                f"{ended.stderr.strip()[-300:]}"
+                f"{process.stderr.strip()[-300:]}"
             )
         try:
-            return self._take(json.loads(ended.stdout)["status"])
+            return self._apply_credential(json.loads(process.stdout)["status"])
         except (ValueError, KeyError, TypeError, AttributeError):
             raise OSError(
                 f"The kubeconfig's credential plug-in {plugin} did not print an ExecCredential "
                 "with a token or a client certificate."
             ) from None
 
-    def _take(self, status: Mapping[str, Any]) -> tuple[str, float]:
+    def _apply_credential(self, status: Mapping[str, Any]) -> tuple[str, float]:
         self.tls = None
         if certificate := status.get("clientCertificateData"):
             # A new context also makes new connections, which present the new certificate.
             self.tls = _tls(self._cluster, f"{certificate}\n{status['clientKeyData']}".encode())
         token = status.get("token") or "" if certificate else status["token"]
         expires = status.get("expirationTimestamp")
-        until = datetime.fromisoformat(expires).timestamp() if expires else math.inf
-        return str(token), until - EARLY_SECONDS
+        expires_at = datetime.fromisoformat(expires).timestamp() if expires else math.inf
+        return str(token), expires_at - EARLY_SECONDS
 
 
 def find_access() -> Access:
@@ -141,12 +141,12 @@ def find_access() -> Access:
     names = os.environ.get("KUBECONFIG") or str(Path.home() / ".kube" / "config")
     paths = [Path(name) for name in names.split(os.pathsep) if os.access(name, os.F_OK)]
     try:
-        config = _merged(paths)
+        config = _merge_kubeconfigs(paths)
         if config["current-context"]:
-            return _of_config(config)
+            return _access_from_config(config)
     except (KeyError, TypeError, AttributeError, ValueError, OSError) as error:
-        why = f"it lacks the field {error}" if isinstance(error, KeyError) else error
-        raise QuorateError(f"The kubeconfig {names} cannot be used: {why}") from error
+        reason = f"it lacks the field {error}" if isinstance(error, KeyError) else error
+        raise QuorateError(f"The kubeconfig {names} cannot be used: {reason}") from error
     host = os.environ.get("KUBERNETES_SERVICE_HOST")
     if host and (ACCOUNT / "token").exists():
         name = f"[{host}]" if ":" in host else host
@@ -166,7 +166,7 @@ def find_access() -> Access:
     )
 
 
-def _merged(paths: list[Path]) -> dict[str, Any]:
+def _merge_kubeconfigs(paths: list[Path]) -> dict[str, Any]:
     """Merges kubeconfig files. The first file that defines a name or the current context wins."""
     merged: dict[str, Any] = {"current-context": "", **{section: {} for section in SECTIONS}}
     for path in paths:
@@ -203,13 +203,13 @@ def _read(path: Path) -> Any:
         raise ValueError(f"{path} is not valid YAML.") from None
 
 
-def _of_config(config: Mapping[str, Any]) -> Access:
-    context = _named(config, "contexts", config["current-context"])
-    cluster = _named(config, "clusters", context["cluster"])
-    user = _named(config, "users", context["user"]) if context.get("user") else {}
+def _access_from_config(config: Mapping[str, Any]) -> Access:
+    context = _named_entry(config, "contexts", config["current-context"])
+    cluster = _named_entry(config, "clusters", context["cluster"])
+    user = _named_entry(config, "users", context["user"]) if context.get("user") else {}
     has_login = any(user.get(name) for name in SUPPORTED_LOGINS)
-    refused = IMPERSONATION if has_login else IMPERSONATION + OTHER_LOGINS
-    if unsupported := [name for name in refused if user.get(name)]:
+    unsupported_fields = IMPERSONATION if has_login else IMPERSONATION + OTHER_LOGINS
+    if unsupported := [name for name in unsupported_fields if user.get(name)]:
         raise ValueError(
             f"the user of the current Kubernetes context has `{unsupported[0]}`, which Quorate "
             "does not support. Use a token, a client certificate or an exec plug-in."
@@ -231,7 +231,7 @@ def _of_config(config: Mapping[str, Any]) -> Access:
     )
 
 
-def _named(config: Mapping[str, Any], section: str, name: str) -> Mapping[str, Any]:
+def _named_entry(config: Mapping[str, Any], section: str, name: str) -> Mapping[str, Any]:
     if name not in config[section]:
         raise ValueError(f"the kubeconfig has no {SECTIONS[section]} named {name!r}.")
     entry: Mapping[str, Any] = config[section][name]

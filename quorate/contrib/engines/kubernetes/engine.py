@@ -62,17 +62,17 @@ class KubernetesEngine:
     ) -> None:
         self.where = api.where
         self._api = api
-        self._asked = asked
+        self._task_payload = asked
         self._notify = notify
         self._logged_status = ""
-        self._given_up: Ended | None = None
+        self._start_failure: Ended | None = None
         self._pod: PodState | None = None  # The pod that `lines` has followed to its end.
         self._pod_id = ""  # The random suffix of the name of the pod that was followed last.
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
         """Creates the Job. Kubernetes accepts each name once, so a repeated request creates no
         second Job."""
-        body = manifest_of(self._asked, name, environment)
+        body = manifest_of(self._task_payload, name, environment)
         reply = await self._api.call("POST", self._api.jobs, body)
         if reply.status == 409:
             if isinstance(reply.body, dict) and reply.body.get("reason") == "AlreadyExists":
@@ -82,8 +82,8 @@ class KubernetesEngine:
             )  # Other conflicts are temporary, such as concurrent updates of a quota.
         if not reply.is_ok:
             # Quotas and admission policies are checked before the name, so the Job may exist.
-            found = await self._api.call("GET", f"{self._api.jobs}/{name}")
-            if found.is_ok:
+            existing = await self._api.call("GET", f"{self._api.jobs}/{name}")
+            if existing.is_ok:
                 return False
             text = f"Kubernetes rejected the Job: {reply.message}"
             raise (WorkFailed if "exceeded quota" in text else EngineRefused)(text)
@@ -97,27 +97,29 @@ class KubernetesEngine:
 
         A position is that of `Place`, a slash and the pod's id: a Job that was suspended while it
         ran gets a new pod when it is resumed."""
-        place, _, pod_id = after.partition("/")
+        position, _, pod_id = after.partition("/")
         self._pod, self._pod_id, pause = None, self._pod_id or pod_id, TAIL_SECONDS
-        while (pod := await self._begun(name)) is not None:
-            earlier, self._pod_id = self._pod_id, pod.name[-5:]
-            if earlier and earlier != self._pod_id:
-                place = str(Place())
-                yield restart_notice(f"{place}/{self._pod_id}")
-            before, self._pod = place, pod if pod.ended is not None else None
+        while (pod := await self._wait_for_start(name)) is not None:
+            previous_pod_id, self._pod_id = self._pod_id, pod.name[-5:]
+            if previous_pod_id and previous_pod_id != self._pod_id:
+                position = str(Place())
+                yield restart_notice(f"{position}/{self._pod_id}")
+            previous_position, self._pod = position, pod if pod.ended is not None else None
             if pod.has_begun:
-                async for text, place in self._read(pod, before):
-                    yield Line(text, f"{place}/{self._pod_id}")
+                async for text, position in self._read(pod, previous_position):
+                    yield Line(text, f"{position}/{self._pod_id}")
             if pod.ended is not None:
                 return
-            pause = TAIL_SECONDS if place != before else min(2 * pause, TAIL_SECONDS_MAX)
+            pause = (
+                TAIL_SECONDS if position != previous_position else min(2 * pause, TAIL_SECONDS_MAX)
+            )
             await asyncio.sleep(pause)
 
-    async def _begun(self, name: str) -> PodState | None:
+    async def _wait_for_start(self, name: str) -> PodState | None:
         """Waits until the program runs or has ended, and returns the pod's state. Returns None if
         the program will never start.
         """
-        seconds, loop = self._asked.start_seconds, asyncio.get_running_loop()
+        seconds, loop = self._task_payload.start_seconds, asyncio.get_running_loop()
         try:
             async with asyncio.timeout(None) as limit, aclosing(self._states(name)) as states:
                 async for pod in states:
@@ -126,14 +128,14 @@ class KubernetesEngine:
                         return pod
                     self._log_status(pod.waits_for)
                     if pod.is_hopeless:
-                        self._given_up = Ended(1, pod.waits_for, retry=False)
+                        self._start_failure = Ended(1, pod.waits_for, retry=False)
                         return None
                     if pod.waits_for in (SUSPENDED, TERMINATING):
                         limit.reschedule(None)
                     elif limit.when() is None:
                         limit.reschedule(loop.time() + seconds)
         except TimeoutError:
-            self._given_up = Ended(
+            self._start_failure = Ended(
                 1, f"The pod did not start within {seconds:g} s. {self._logged_status}"
             )
         return None
@@ -147,27 +149,27 @@ class KubernetesEngine:
         """Yields the pod's state after each change, until the Job has ended without a pod."""
         polls = 0
         while (job := await self._job(name)) is not None:
-            query = _pods_of(job)
-            found = await self._found(query)
-            pod = _current_pod(job, found["items"])
+            query = _pod_query(job)
+            pod_list = await self._list_pods(query)
+            pod = _current_pod(job, pod_list["items"])
             if pod is None:
-                if _end_of(job) is not None:
+                if _final_condition(job) is not None:
                     return
-                why = TERMINATING if found["items"] else NO_POD
-                why = SUSPENDED if job["spec"].get("suspend") else why
-                yield PodState("", waits_for=why)
-                polls = min(polls + 1, SUSPENDED_POLLS) if why == SUSPENDED else 1
+                wait_reason = TERMINATING if pod_list["items"] else NO_POD
+                wait_reason = SUSPENDED if job["spec"].get("suspend") else wait_reason
+                yield PodState("", waits_for=wait_reason)
+                polls = min(polls + 1, SUSPENDED_POLLS) if wait_reason == SUSPENDED else 1
                 await asyncio.sleep(MADE_SECONDS * polls)
                 continue
-            yield state_of(pod, self._asked.memory)
-            since = {**query, "resourceVersion": found["metadata"]["resourceVersion"]}
-            async with aclosing(self._api.watch(self._api.pods, since)) as events:
+            yield state_of(pod, self._task_payload.memory)
+            watch_query = {**query, "resourceVersion": pod_list["metadata"]["resourceVersion"]}
+            async with aclosing(self._api.watch(self._api.pods, watch_query)) as events:
                 async for event in events:
-                    changed = event["object"]
-                    is_same = changed["metadata"]["name"] == pod["metadata"]["name"]
-                    if event["type"] == "DELETED" or _is_deleted(changed) or not is_same:
+                    changed_pod = event["object"]
+                    is_same = changed_pod["metadata"]["name"] == pod["metadata"]["name"]
+                    if event["type"] == "DELETED" or _is_deleted(changed_pod) or not is_same:
                         break
-                    yield state_of(changed, self._asked.memory)
+                    yield state_of(changed_pod, self._task_payload.memory)
 
     async def _job(self, name: str) -> Mapping[str, Any] | None:
         reply = await self._api.call("GET", f"{self._api.jobs}/{name}")
@@ -176,17 +178,17 @@ class KubernetesEngine:
         job: Mapping[str, Any] = _body_or_raise(reply)
         return job
 
-    async def _found(self, query: Query) -> Any:
+    async def _list_pods(self, query: Query) -> Any:
         return _body_or_raise(await self._api.call("GET", self._api.pods, query=query))
 
     async def _read(self, pod: PodState, after: str) -> AsyncIterator[tuple[str, str]]:
         """Yields the new lines of one response, each with the position after it."""
-        place, error = Place(after), ""
+        position, error = Place(after), ""
         query: dict[str, str | int] = {"container": MAIN, "timestamps": "true"}
         if pod.ended is None:
             query["follow"] = "true"
-        if place.since:
-            query["sinceTime"] = f"{datetime.fromtimestamp(place.since, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        if position.since:
+            query["sinceTime"] = f"{datetime.fromtimestamp(position.since, UTC):%Y-%m-%dT%H:%M:%SZ}"
         try:
             async with self._api.log(pod.name, query) as lines:
                 if isinstance(lines, Reply):
@@ -196,8 +198,8 @@ class KubernetesEngine:
                         time, start = timed(text)
                         # The kubelet reports errors with status 200, as a last line without a time.
                         error = "" if time else text[:300].decode(errors="replace")
-                        if time and place.pass_frame(time):
-                            yield text[start:].decode(errors="replace"), str(place)
+                        if time and position.pass_frame(time):
+                            yield text[start:].decode(errors="replace"), str(position)
         except EngineUnavailable as failure:
             if pod.ended is None:
                 raise
@@ -210,8 +212,8 @@ class KubernetesEngine:
     async def ended(self, name: str) -> Ended:
         """Returns how the Job ended. A pod that was preempted or deleted is replaced without using
         a retry of the job."""
-        if self._given_up is not None:
-            return self._given_up
+        if self._start_failure is not None:
+            return self._start_failure
         if self._pod is not None and self._pod.ended is not None:
             if self._pod.is_disrupted and self._pod.ended.exit_code:
                 raise await self._retry_in_new_pod(
@@ -221,7 +223,7 @@ class KubernetesEngine:
         job = await self._job(name)
         if job is None:
             return Ended(1, "The Kubernetes Job was deleted outside Quorate")
-        end = _end_of(job)
+        end = _final_condition(job)
         if end is None:
             raise EngineUnavailable(
                 f"The Kubernetes Job {name} has not ended yet, so the worker keeps waiting for it."
@@ -232,9 +234,9 @@ class KubernetesEngine:
             return Ended(1, "The Kubernetes Job ran longer than its activeDeadlineSeconds")
         raise await self._retry_in_new_pod(name, "The pod was deleted, or its node is gone")
 
-    async def _retry_in_new_pod(self, name: str, why: str) -> RetryLater:
+    async def _retry_in_new_pod(self, name: str, reason: str) -> RetryLater:
         await self.remove(name)
-        return RetryLater(AGAIN_SECONDS, f"{why}. The job will start again in a new pod.")
+        return RetryLater(AGAIN_SECONDS, f"{reason}. The job will start again in a new pod.")
 
     # -- end -------------------------------------------------------------------------------------
 
@@ -245,14 +247,14 @@ class KubernetesEngine:
         job = await self._job(name)
         if job is None:
             return
-        query = _pods_of(job)
+        query = _pod_query(job)
         grace = {"gracePeriodSeconds": round(grace_seconds)}
-        for pod in (await self._found(query))["items"]:
+        for pod in (await self._list_pods(query))["items"]:
             await self._api.call("DELETE", f"{self._api.pods}/{pod['metadata']['name']}", grace)
         loop = asyncio.get_running_loop()
-        until = loop.time() + grace_seconds + STOP_SECONDS_MAX
-        while loop.time() < until:
-            pods = (await self._found(query))["items"]
+        deadline = loop.time() + grace_seconds + STOP_SECONDS_MAX
+        while loop.time() < deadline:
+            pods = (await self._list_pods(query))["items"]
             if all(state_of(pod, None).ended is not None for pod in pods):
                 return
             await asyncio.sleep(STOP_SECONDS)
@@ -274,7 +276,7 @@ async def names_of_all(api: KubernetesApi) -> list[str]:
     return [job["metadata"]["name"] for job in _body_or_raise(reply)["items"]]
 
 
-def _end_of(job: Mapping[str, Any]) -> Mapping[str, Any] | None:
+def _final_condition(job: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Returns the Job's Complete or Failed condition, or None if the Job has not ended. Other
     conditions, such as Suspended, do not end a Job.
     """
@@ -293,13 +295,13 @@ def _current_pod(job: Mapping[str, Any], pods: list[Any]) -> Mapping[str, Any] |
     A deleted pod counts only if it has completed the Job. Otherwise the pod was interrupted, even
     if its program answered SIGTERM with exit code 0.
     """
-    end = _end_of(job)
+    end = _final_condition(job)
     is_complete = end is not None and end["type"] == "Complete"
     pods = [pod for pod in pods if not _is_deleted(pod)] or (pods if is_complete else [])
     return max(pods, key=lambda pod: pod["metadata"].get("creationTimestamp", ""), default=None)
 
 
-def _pods_of(job: Mapping[str, Any]) -> Query:
+def _pod_query(job: Mapping[str, Any]) -> Query:
     """Returns the query for the Job's pods. It selects by the Job's uid, because an earlier Job of
     the same name may have left pods.
     """
@@ -341,7 +343,9 @@ def state_of(pod: Mapping[str, Any], memory: int | str | None) -> PodState:
     ended = None
     if "terminated" in state or status.get("phase") in ("Succeeded", "Failed"):
         message = str(status.get("message") or disruption.get("message") or "")
-        ended = _end(state.get("terminated"), str(status.get("reason") or ""), message, memory)
+        ended = _exit_status(
+            state.get("terminated"), str(status.get("reason") or ""), message, memory
+        )
     waiting = state.get("waiting") or {}
     return PodState(
         pod["metadata"]["name"],
@@ -370,19 +374,21 @@ def _is_permanent_failure(waiting: Mapping[str, Any]) -> bool:
     return is_refused or reason in PERMANENT_WAIT_REASONS
 
 
-def _end(
+def _exit_status(
     terminated: Mapping[str, Any] | None, reason: str, message: str, memory: int | str | None
 ) -> Ended:
     termination = terminated or {}
-    code, why = int(termination.get("exitCode", 1)), str(termination.get("reason", ""))
-    if why == "OOMKilled":
+    code, container_reason = int(termination.get("exitCode", 1)), str(termination.get("reason", ""))
+    if container_reason == "OOMKilled":
         return Ended(code, f"The pod needed more memory than {memory or 'its node has'}")
     if reason == "Evicted":
         return Ended(code or 1, f"The pod was evicted: {message}")
     if terminated is None or (code and (reason or message)):
         return Ended(code or 1, ": ".join(["The pod failed", *filter(None, (reason, message))]))
-    if code and why not in ("Error", ""):  # Such as ContainerCannotRun.
-        return Ended(code, f"The program did not start: {why}: {termination.get('message', '')}")
+    if code and container_reason not in ("Error", ""):  # Such as ContainerCannotRun.
+        return Ended(
+            code, f"The program did not start: {container_reason}: {termination.get('message', '')}"
+        )
     return Ended(code)
 
 
@@ -413,8 +419,8 @@ class KubernetesApi(HttpApi):
 
     def connection_options(self) -> dict[str, Any]:
         access = self._access
-        renewed = access.token.tls if isinstance(access.token, RenewingToken) else None
-        options = {"proxy": access.proxy, "ssl": renewed}
+        plugin_tls = access.token.tls if isinstance(access.token, RenewingToken) else None
+        options = {"proxy": access.proxy, "ssl": plugin_tls}
         if access.tls is not None:
             options["server_hostname"] = access.server_name
         return {name: value for name, value in options.items() if value is not None}
@@ -427,13 +433,13 @@ class KubernetesApi(HttpApi):
         """Yields change events. When it ends, the caller has to list the objects again.
 
         A watch that fails ends after a pause, so the caller falls back to polling."""
-        watching = {**query, "watch": "1", "timeoutSeconds": WATCH_SECONDS}
+        watch_query = {**query, "watch": "1", "timeoutSeconds": WATCH_SECONDS}
         has_delivered = False
-        async with self.open("GET", path, query=watching) as answer:
-            if answer.status != 200:
-                await wait_as_asked(answer)
+        async with self.open("GET", path, query=watch_query) as response:
+            if response.status != 200:
+                await wait_as_asked(response)
             else:
-                async for line in lines_of(answer, is_final=False):
+                async for line in lines_of(response, is_final=False):
                     event = msgspec.json.decode(line)
                     if event["type"] == "ERROR":
                         break
@@ -446,10 +452,10 @@ class KubernetesApi(HttpApi):
     @asynccontextmanager
     async def log(self, pod: str, query: Query) -> AsyncIterator[AsyncIterator[bytes] | Reply]:
         """Provides the lines of a pod's log, or the error response."""
-        async with self.open("GET", f"{self.pods}/{pod}/log", query=query) as answer:
-            if answer.status == 200:
-                yield lines_of(answer, is_final="follow" not in query)
+        async with self.open("GET", f"{self.pods}/{pod}/log", query=query) as response:
+            if response.status == 200:
+                yield lines_of(response, is_final="follow" not in query)
             else:
-                reply = await reply_of(answer)
-                await wait_as_asked(answer)
+                reply = await reply_of(response)
+                await wait_as_asked(response)
                 yield reply

@@ -47,7 +47,7 @@ class KubernetesPayload(msgspec.Struct, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if self.memory is not None and round(parse_size(str(self.memory))) < 1:
             raise ValueError("memory must be a positive size, such as 512MB")
-        manifest = merged(_job(self, "name", {}), self.manifest)
+        manifest = merged(_job_manifest(self, "name", {}), self.manifest)
         spec = manifest["spec"] if isinstance(manifest["spec"], dict) else {}
         if changed := [name for name, value in OURS.items() if spec.get(name, value) != value]:
             raise ValueError(
@@ -60,26 +60,28 @@ def manifest_of(
     asked: KubernetesPayload, name: str, environment: Mapping[str, str]
 ) -> dict[str, Any]:
     """Builds the Job."""
-    made: dict[str, Any] = merged(_job(asked, name, environment), asked.manifest)
-    made["metadata"]["name"] = name
-    made["metadata"]["labels"] |= LABELS
-    kept = made["spec"].get("ttlSecondsAfterFinished")
-    if isinstance(kept, int) and kept < KEPT_SECONDS_MIN:
-        made["spec"]["ttlSecondsAfterFinished"] = KEPT_SECONDS_MIN
-    return made
+    manifest: dict[str, Any] = merged(_job_manifest(asked, name, environment), asked.manifest)
+    manifest["metadata"]["name"] = name
+    manifest["metadata"]["labels"] |= LABELS
+    ttl_seconds = manifest["spec"].get("ttlSecondsAfterFinished")
+    if isinstance(ttl_seconds, int) and ttl_seconds < KEPT_SECONDS_MIN:
+        manifest["spec"]["ttlSecondsAfterFinished"] = KEPT_SECONDS_MIN
+    return manifest
 
 
-def _job(asked: KubernetesPayload, name: str, environment: Mapping[str, str]) -> dict[str, Any]:
+def _job_manifest(
+    task_payload: KubernetesPayload, name: str, environment: Mapping[str, str]
+) -> dict[str, Any]:
     labels = {**LABELS, "quorate.job": environment.get("QUORATE_JOB_ID", "")}
     pod: dict[str, Any] = {
         "restartPolicy": "Never",
-        "terminationGracePeriodSeconds": round(asked.stop_seconds),
-        "containers": [_container(asked, environment)],
+        "terminationGracePeriodSeconds": round(task_payload.stop_seconds),
+        "containers": [_container(task_payload, environment)],
     }
-    if asked.service_account:
-        pod["serviceAccountName"] = asked.service_account
-    if asked.node_selector:
-        pod["nodeSelector"] = asked.node_selector
+    if task_payload.service_account:
+        pod["serviceAccountName"] = task_payload.service_account
+    if task_payload.node_selector:
+        pod["nodeSelector"] = task_payload.node_selector
     return {
         "apiVersion": "batch/v1",
         "kind": "Job",
@@ -96,32 +98,32 @@ def _job(asked: KubernetesPayload, name: str, environment: Mapping[str, str]) ->
     }
 
 
-def _container(asked: KubernetesPayload, environment: Mapping[str, str]) -> dict[str, Any]:
-    command, entrypoint = asked.command, asked.entrypoint
+def _container(task_payload: KubernetesPayload, environment: Mapping[str, str]) -> dict[str, Any]:
+    command, entrypoint = task_payload.command, task_payload.entrypoint
     if isinstance(command, str):
         command, entrypoint = [command], entrypoint or SHELL
-    variables = {**environment, **asked.env}
-    env = [{"name": n, "value": _literal(v)} for n, v in variables.items()]
-    made: dict[str, Any] = {"name": MAIN, "image": asked.image, "env": env}
+    variables = {**environment, **task_payload.env}
+    env = [{"name": n, "value": _escape(v)} for n, v in variables.items()]
+    container: dict[str, Any] = {"name": MAIN, "image": task_payload.image, "env": env}
     if command is not None:
-        made["args"] = [_literal(each) for each in command]
+        container["args"] = [_escape(each) for each in command]
     if entrypoint is not None:
         words = [entrypoint] if isinstance(entrypoint, str) else entrypoint
-        made["command"] = [_literal(each) for each in words]
-    wanted: dict[str, str | int] = {}
-    if asked.cpu is not None:
-        wanted["cpu"] = f"{round(asked.cpu * 1000)}m"
+        container["command"] = [_escape(each) for each in words]
+    requests: dict[str, str | int] = {}
+    if task_payload.cpu is not None:
+        requests["cpu"] = f"{round(task_payload.cpu * 1000)}m"
     limits: dict[str, str | int] = {}
-    if asked.memory is not None:
-        wanted["memory"] = limits["memory"] = round(parse_size(str(asked.memory)))
-    if asked.gpus is not None:
-        limits["nvidia.com/gpu"] = asked.gpus
-    if wanted or limits:
-        made["resources"] = {"requests": wanted, "limits": limits}
-    return made
+    if task_payload.memory is not None:
+        requests["memory"] = limits["memory"] = round(parse_size(str(task_payload.memory)))
+    if task_payload.gpus is not None:
+        limits["nvidia.com/gpu"] = task_payload.gpus
+    if requests or limits:
+        container["resources"] = {"requests": requests, "limits": limits}
+    return container
 
 
-def _literal(text: str) -> str:
+def _escape(text: str) -> str:
     """Escapes a value: Kubernetes expands `$(NAME)` and reduces every `$$` to `$`."""
     return text.replace("$", "$$")
 
@@ -129,8 +131,8 @@ def _literal(text: str) -> str:
 def merged(base: Any, over: Any) -> Any:
     """Merges two values. Values of `over` win, and null removes a field."""
     if isinstance(base, dict) and isinstance(over, dict):
-        both = {name: merged(base.get(name), value) for name, value in over.items()}
-        return {name: value for name, value in {**base, **both}.items() if value is not None}
+        overrides = {name: merged(base.get(name), value) for name, value in over.items()}
+        return {name: value for name, value in {**base, **overrides}.items() if value is not None}
     if isinstance(base, list) and isinstance(over, list) and _have_names(base + over):
         items = {item["name"]: item for item in base}
         for item in over:

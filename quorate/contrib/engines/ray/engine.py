@@ -36,12 +36,12 @@ class RayEngine:
     def __init__(self, api: RayApi, asked: RayPayload) -> None:
         self.where = api.url
         self._api = api
-        self._asked = asked
+        self._task_payload = asked
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
         """Submits the Ray job. Ray reports a duplicate name in several ways, so any error is
         followed by a look-up."""
-        body = submission_of(self._asked, name, environment)
+        body = submission_of(self._task_payload, name, environment)
         reply = await retrying_server_errors(
             partial(self._api.call, "POST", JOBS, body),
             lambda reply: "already exists" in reply.message,
@@ -59,38 +59,42 @@ class RayEngine:
 
         The socket cannot tell the end of a log from an error, so the log is downloaded once more
         after the program has ended."""
-        number, pause = int(after or 0), TAIL_SECONDS
+        lines_read, pause = int(after or 0), TAIL_SECONDS
         while (job := await seen(self._api, name)) is not None:
-            is_over, count, before = job["status"] in FINISHED_STATES, 0, number
+            is_finished, count, previously_read = job["status"] in FINISHED_STATES, 0, lines_read
             node_id = job.get("driver_node_id") or ""
-            chunks = self._api.whole_log(name, node_id) if is_over else self._api.log(name)
+            chunks = self._api.whole_log(name, node_id) if is_finished else self._api.log(name)
             try:
-                async with aclosing(_split(chunks, is_final=is_over)) as lines:
+                async with aclosing(_split_lines(chunks, is_final=is_finished)) as lines:
                     async for text in lines:
                         count += 1
-                        if count > number:
-                            number = count
-                            yield Line(text, str(number))
+                        if count > lines_read:
+                            lines_read = count
+                            yield Line(text, str(lines_read))
             except EngineUnavailable as error:
-                if is_over:
+                if is_finished:
                     raise LogUnreadable(str(error)) from error
                 logger.debug("Cannot follow the log of %s: %s", name, error)
-            if is_over:
+            if is_finished:
                 # Ray answers with an empty log if the file is missing. An intact log is never
                 # empty, because Ray writes a line of its own before it starts the program.
-                if count == 0 or count < number:
+                if count == 0 or count < lines_read:
                     raise LogUnreadable("Ray has deleted or truncated the job's log file.")
                 return
             job = await seen(self._api, name)
             if job is not None and job["status"] not in FINISHED_STATES:
-                pause = TAIL_SECONDS if number > before else min(2 * pause, TAIL_SECONDS_MAX)
+                pause = (
+                    TAIL_SECONDS
+                    if lines_read > previously_read
+                    else min(2 * pause, TAIL_SECONDS_MAX)
+                )
                 await asyncio.sleep(pause)
 
     async def ended(self, name: str) -> Ended:
         job = await seen(self._api, name)
         if job is None:
             return Ended(1, "The Ray job was deleted, or Ray's head node was restarted")
-        status, kind = job["status"], job.get("error_type")
+        status, error_type = job["status"], job.get("error_type")
         if status == "SUCCEEDED":
             return Ended(0)
         if status == "STOPPED":
@@ -99,9 +103,9 @@ class RayEngine:
             raise EngineUnavailable(
                 f"The Ray job {name} has not ended yet, so the worker keeps waiting for it."
             )
-        is_program = kind == "JOB_ENTRYPOINT_COMMAND_ERROR"
+        is_program_error = error_type == "JOB_ENTRYPOINT_COMMAND_ERROR"
         code = job.get("driver_exit_code") or 1
-        return Ended(code, "" if is_program else str(job.get("message") or kind)[:1000])
+        return Ended(code, "" if is_program_error else str(job.get("message") or error_type)[:1000])
 
     async def stop(self, name: str, grace_seconds: float) -> None:
         await stop(self._api, name, grace_seconds)
@@ -110,18 +114,18 @@ class RayEngine:
         await remove(self._api, name)
 
 
-async def _split(chunks: AsyncGenerator[str], *, is_final: bool) -> AsyncGenerator[str]:
+async def _split_lines(chunks: AsyncGenerator[str], *, is_final: bool) -> AsyncGenerator[str]:
     """Splits chunks of a log into lines. A last line without a line break is yielded only if
     `is_final` is true.
     """
-    begun = ""
+    partial_line = ""
     async with aclosing(chunks):
         async for chunk in chunks:
-            *ended, begun = (begun + chunk).split("\n")
-            for text in ended:
+            *complete_lines, partial_line = (partial_line + chunk).split("\n")
+            for text in complete_lines:
                 yield text
-    if begun and is_final:
-        yield begun
+    if partial_line and is_final:
+        yield partial_line
 
 
 async def seen(api: RayApi, name: str) -> Mapping[str, Any] | None:
@@ -141,8 +145,8 @@ async def stop(api: RayApi, name: str, grace_seconds: float) -> None:
     """
     await api.call("POST", f"{JOBS}{name}/stop")
     loop = asyncio.get_running_loop()
-    until = loop.time() + grace_seconds + STOP_SECONDS_MAX
-    while loop.time() < until:
+    deadline = loop.time() + grace_seconds + STOP_SECONDS_MAX
+    while loop.time() < deadline:
         job = await seen(api, name)
         if job is None or job["status"] in FINISHED_STATES:
             return
@@ -214,8 +218,8 @@ class RayApi(HttpApi):
 
     async def whole_log(self, name: str, node_id: str) -> AsyncGenerator[str]:
         """Yields the complete log of a finished program, or raises EngineUnavailable."""
-        async with self.open("GET", f"{JOBS}{name}/logs", seconds=LOG_SECONDS) as answer:
-            reply = await reply_of(answer)
+        async with self.open("GET", f"{JOBS}{name}/logs", seconds=LOG_SECONDS) as response:
+            reply = await reply_of(response)
         if reply.is_ok and isinstance(reply.body, dict):
             yield reply.body["logs"]
             return
@@ -228,10 +232,10 @@ class RayApi(HttpApi):
         text = io.IncrementalNewlineDecoder(decoder, translate=True)  # Like the Jobs API.
         async with self.open(
             "GET", "/api/v0/logs/file", query=query, seconds=LOG_SECONDS
-        ) as answer:
-            if answer.status != 200:
+        ) as response:
+            if response.status != 200:
                 raise error
-            async for chunk in answer.content.iter_any():
+            async for chunk in response.content.iter_any():
                 yield text.decode(chunk)
         yield text.decode(b"", final=True)
 

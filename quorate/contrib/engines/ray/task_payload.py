@@ -58,14 +58,14 @@ def _escaped(value: str) -> str:
 
 def submission_of(asked: RayPayload, name: str, environment: Mapping[str, str]) -> dict[str, Any]:
     """Builds the request. Raises EngineRefused if the variables are too large for Ray."""
-    line = asked.command if isinstance(asked.command, str) else shlex.join(asked.command)
+    entrypoint = asked.command if isinstance(asked.command, str) else shlex.join(asked.command)
     # Ray expands $NAME in values. JSON has an escape of its own for the dollar sign.
-    ours = {
+    quorate_variables = {
         key: value.replace("$", r"\u0024") if key.startswith(JSON_VARIABLES) else _escaped(value)
         for key, value in environment.items()
     }
     variables = {
-        **ours,
+        **quorate_variables,
         "RAY_JOB_STOP_WAIT_TIME_S": str(round(asked.stop_seconds)),
         **asked.runtime_env.get("env_vars", {}),
         **{key: _escaped(value) for key, value in asked.env.items()},
@@ -78,8 +78,8 @@ def submission_of(asked: RayPayload, name: str, environment: Mapping[str, str]) 
             f"{VARIABLES_BYTES_MAX}. Store the data where the program can read it, and submit its "
             "address."
         )
-    made = {
-        "entrypoint": line,
+    submission = {
+        "entrypoint": entrypoint,
         "submission_id": name,
         "runtime_env": {**asked.runtime_env, "env_vars": variables},
         "metadata": {"quorate_job": environment["QUORATE_JOB_ID"]},
@@ -87,4 +87,4 @@ def submission_of(asked: RayPayload, name: str, environment: Mapping[str, str]) 
         "entrypoint_num_gpus": asked.gpus,
         "entrypoint_resources": asked.resources or None,
     }
-    return {key: value for key, value in made.items() if value is not None}
+    return {key: value for key, value in submission.items() if value is not None}

@@ -120,12 +120,12 @@ def _no_thread() -> NoReturn:
 
 
 async def _import_all(
-    client: Client, args: Namespace, found: Sequence[Source], options: Mapping[str, Any]
+    client: Client, args: Namespace, sources: Sequence[Source], options: Mapping[str, Any]
 ) -> int:
 
     stored = list(await client.schedules.list(consistency="linearizable"))
     plans = []
-    for source in found:
+    for source in sources:
         plans.append(await _plan(client, source, options, stored, args))
         stored += plans[-1].new()  # Entries of two sources may have the same name.
     refused = [row for plan in plans for row in plan.refused]
@@ -142,10 +142,10 @@ async def _import_all(
     is_pruning = args.prune and not refused
     is_complete = not refused
     for plan in plans:
-        undone = await _carry_out(client, plan, is_pruning)
-        print_report(args, plan, is_pruning, undone)
-        is_complete = is_complete and not undone
-        if args.notify and not await _alert(client, plan, args.notify, undone):
+        failed_ids = await _apply_plan(client, plan, is_pruning)
+        print_report(args, plan, is_pruning, failed_ids)
+        is_complete = is_complete and not failed_ids
+        if args.notify and not await _create_alerts(client, plan, args.notify, failed_ids):
             is_complete = False
     return 0 if is_complete else 1
 
@@ -159,77 +159,80 @@ async def _plan(
 ) -> Plan:
     """Plans the import of one source. Unchanged entries are checked again only in a dry run, which
     shows their next runs."""
-    places = [part.place for part in source.parts for _ in part.entries]
-    entries = _named_once([
-        _with(each, options) for part in source.parts for each in part.entries
+    locations = [part.place for part in source.parts for _ in part.entries]
+    entries = _refuse_duplicate_names([
+        _with_options(each, options) for part in source.parts for each in part.entries
     ])  # fmt: skip
     planned = [each for each in entries if isinstance(each, Planned)]
-    _require_once(planned, source, stored)
-    unread = [each.name for each in entries if isinstance(each, Refused) and each.name]
-    steps = matching.steps(planned, source.name, stored, unread)
+    _refuse_double_import(planned, source, stored)
+    refused_names = [each.name for each in entries if isinstance(each, Refused) and each.name]
+    steps = matching.steps(planned, source.name, stored, refused_names)
     if not args.replace:
         _require_overlap(source, steps)
     if not args.run_on:
         _require_same_task(steps)
     if not args.timezone:
         _require_same_zone(source, steps)
-    ahead = iter(steps)
+    remaining_steps = iter(steps)
     rows = [
-        Row(place, each, next(ahead) if isinstance(each, Planned) else None)
-        for place, each in zip(places, entries, strict=True)
+        Row(location, each, next(remaining_steps) if isinstance(each, Planned) else None)
+        for location, each in zip(locations, entries, strict=True)
     ]
-    rows = await _forecast(client, rows, args.dry_run)
-    gone = [step for step in ahead if args.prune or not matching.was_reported_removed(step)]
-    return Plan(source, [*rows, *(Row(source.name, None, step) for step in gone)])
+    rows = await _add_next_runs(client, rows, args.dry_run)
+    removed = [
+        step for step in remaining_steps if args.prune or not matching.was_reported_removed(step)
+    ]
+    return Plan(source, [*rows, *(Row(source.name, None, step) for step in removed)])
 
 
-def _named_once(entries: Sequence[Entry]) -> list[Entry]:
+def _refuse_duplicate_names(entries: Sequence[Entry]) -> list[Entry]:
     """Refuses an entry whose name is already used. Crontab lines have no names."""
     seen: set[str] = set()
-    found: list[Entry] = []
+    result: list[Entry] = []
     for each in entries:
         if isinstance(each, Planned) and each.name in seen:
-            why = f"the name {each.name} is used twice: remove or rename one of the entries"
-            found.append(Refused(line=each.line, text=each.text, name=each.name, why=why))
+            reason = f"the name {each.name} is used twice: remove or rename one of the entries"
+            result.append(Refused(line=each.line, text=each.text, name=each.name, why=reason))
         else:
-            found.append(each)
+            result.append(each)
         seen |= {each.name} if each.name else set()
-    return found
+    return result
 
 
-def _with(entry: Entry, options: Mapping[str, Any]) -> Entry:
+def _with_options(entry: Entry, options: Mapping[str, Any]) -> Entry:
     """Returns the entry with the job options from the command line."""
     if isinstance(entry, Refused) or not options:
         return entry
     return replace(entry, body={**entry.body, **options})
 
 
-def _require_once(
+def _refuse_double_import(
     planned: Sequence[Planned], source: Source, stored: Sequence[ScheduleView]
 ) -> None:
     """Refuses entries that were already imported from another source, because they would run twice.
     Raises UsageError."""
-    twice = matching.elsewhere(planned, source.name, stored)
-    if not twice:
+    duplicates = matching.elsewhere(planned, source.name, stored)
+    if not duplicates:
         return
-    schedule_id, other = twice[0]
+    schedule_id, other_source = duplicates[0]
     raise UsageError(
-        f"{len(twice)} of these entries already run as schedules, such as {schedule_id}, imported "
-        f"from {other}, so this import would run them twice. If this is the same file, pass "
-        f"--source {shlex.quote(other)}. If the entries are for another machine, route them there "
-        "with --queue"
+        f"{len(duplicates)} of these entries already run as schedules, such as {schedule_id}, "
+        "imported "
+        f"from {other_source}, so this import would run them twice. If this is the same file, pass "
+        f"--source {shlex.quote(other_source)}. If the entries are for another machine, route them "
+        "there with --queue"
     )
 
 
 def _require_overlap(source: Source, steps: Sequence[Step]) -> None:
     """Refuses an import that keeps none of the earlier entries, because the user may have named the
     wrong file. Raises UsageError."""
-    ran = [step for step in steps if step.before and not step.before.paused]
-    left = [step for step in ran if step.does == "pause"]
-    if len(left) == len(ran) > 1:
+    active = [step for step in steps if step.before and not step.before.paused]
+    removed = [step for step in active if step.does == "pause"]
+    if len(removed) == len(active) > 1:
         raise UsageError(
-            f"none of the {len(left)} active schedules imported from {source.name} is still in it. "
-            "This may be the wrong file, or the lines were removed from cron. Nothing was "
+            f"none of the {len(removed)} active schedules imported from {source.name} is still in "
+            "it. This may be the wrong file, or the lines were removed from cron. Nothing was "
             "changed. To stop those schedules, pass --replace"
         )
 
@@ -247,7 +250,8 @@ def _require_same_task(steps: Sequence[Step]) -> None:
     ]
     if moved:
         raise UsageError(
-            f"these CronJobs were earlier imported to run directly on a worker: {_named(moved)}. "
+            "these CronJobs were earlier imported to run directly on a worker: "
+            f"{_format_ids(moved)}. "
             "Nothing was changed. Pass --run-on worker to keep that, or --run-on kubernetes to "
             "run them in their images"
         )
@@ -274,27 +278,27 @@ def _require_same_zone(source: Source, steps: Sequence[Step]) -> None:
             )
 
 
-async def _forecast(client: Client, rows: Sequence[Row], is_shown: bool) -> list[Row]:
+async def _add_next_runs(client: Client, rows: Sequence[Row], is_dry_run: bool) -> list[Row]:
     """Adds the next runs to each row, and refuses entries that can never run. The cluster is asked
     once for each distinct timing."""
-    asked: dict[bytes, dict[str, Any]] = {}
+    timings: dict[bytes, dict[str, Any]] = {}
     keys: list[bytes | None] = []
     for row in rows:
-        if row.step is None or (row.step.does == "keep" and not is_shown):
+        if row.step is None or (row.step.does == "keep" and not is_dry_run):
             keys.append(None)
             continue
         body = _timing(row.step)
         key = msgspec.json.encode(body, order="deterministic")
-        asked[key] = body
+        timings[key] = body
         keys.append(key)
-    answers: dict[bytes, list[str] | Refusal] = {}
+    previews: dict[bytes, list[str] | Refusal] = {}
 
-    async def ask(key: bytes) -> None:
-        answers[key] = await _runs(client, asked[key])
+    async def preview(key: bytes) -> None:
+        previews[key] = await _preview_runs(client, timings[key])
 
-    await _at_once(ask, list(asked))
+    await _run_concurrently(preview, list(timings))
     return [
-        row if key is None else _checked(row, answers[key])
+        row if key is None else _validate_row(row, previews[key])
         for row, key in zip(rows, keys, strict=True)
     ]
 
@@ -305,22 +309,24 @@ def _timing(step: Step) -> dict[str, Any]:
     body = dict(step.body)
     if step.before is not None:
         body = {**msgspec.to_builtins(step.before), **step.changes}
-    names = TIMING.union(*(more for name, more in ON_DAYS.items() if body.get(name)))
+    names = TIMING.union(
+        *(dependent_fields for name, dependent_fields in ON_DAYS.items() if body.get(name))
+    )
     body = {name: value for name, value in body.items() if name in names and value}
-    is_drawn = "jitter_seconds" in body or "H" in str(body.get("schedule"))
-    return {**body, "id": step.id} if is_drawn else body
+    depends_on_id = "jitter_seconds" in body or "H" in str(body.get("schedule"))
+    return {**body, "id": step.id} if depends_on_id else body
 
 
-async def _runs(client: Client, body: Mapping[str, Any]) -> list[str] | Refusal:
+async def _preview_runs(client: Client, body: Mapping[str, Any]) -> list[str] | Refusal:
     try:
         request = {**body, "count": SHOWN_RUNS}
-        answer = await client.transport.json("POST", "/v1/schedules/preview", request)
+        response = await client.transport.json("POST", "/v1/schedules/preview", request)
     except ValidationError as error:
         return Refusal(str(error))
-    return [each["local"] for each in answer["next"]]
+    return [each["local"] for each in response["next"]]
 
 
-def _checked(row: Row, runs: list[str] | Refusal) -> Row:
+def _validate_row(row: Row, runs: list[str] | Refusal) -> Row:
     """Validates a row, and returns it with its next runs or as a refused entry.
 
     If the new definition is refused, the stored schedule stays unchanged.
@@ -343,18 +349,18 @@ def _checked(row: Row, runs: list[str] | Refusal) -> Row:
     return row._replace(runs=runs)
 
 
-async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
+async def _apply_plan(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
     """Applies the plan. Reports errors, and returns the ids of the schedules that failed."""
-    left = [step.id for step in plan.steps("pause")]
-    live = [s.id for s in plan.steps("pause") if s.before and s.before.status == "pending"]
+    removed_ids = [step.id for step in plan.steps("pause")]
+    active_ids = [s.id for s in plan.steps("pause") if s.before and s.before.status == "pending"]
     note = f"{matching.LEFT} {plan.source.name}; `import --prune` deletes it"
-    stored = {step.id: step for step in plan.steps("create", "change", "keep")}
+    steps_by_id = {step.id: step for step in plan.steps("create", "change", "keep")}
 
     async def pause(schedule_id: str) -> None:
         await client.schedules.pause(schedule_id, note[:NOTE_CHARACTERS_MAX])
 
     async def store(schedule_id: str) -> None:
-        step = stored[schedule_id]
+        step = steps_by_id[schedule_id]
         path = f"/v1/schedules/{quote(schedule_id)}"
         if step.does == "create":
             await client.transport.json("PUT", path, with_explicit_references(step.body))
@@ -364,22 +370,26 @@ async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
         if step.resumes:
             await client.schedules.resume(schedule_id)
 
-    if undone := await _each(pause, live):
+    if failed_ids := await _for_each_schedule(pause, active_ids):
         complain(
             "nothing else was imported, because some old schedules could not be paused, so old "
             "and new schedules would both run"
         )
-        return undone | {step.id for step in stored.values() if step.does != "keep"}
-    undone = await _each(store, [s.id for s in stored.values() if s.does != "keep" or s.resumes])
-    if runs_on := [step.id for step in stored.values() if step.runs_on]:
+        return failed_ids | {step.id for step in steps_by_id.values() if step.does != "keep"}
+    failed_ids = await _for_each_schedule(
+        store, [s.id for s in steps_by_id.values() if s.does != "keep" or s.resumes]
+    )
+    if still_running := [step.id for step in steps_by_id.values() if step.runs_on]:
         complain(
             f"disabled in {plan.source.name}, but still running here, as after a migration: "
-            f"{_named(runs_on)}; `quorate schedules pause ID` stops one"
+            f"{_format_ids(still_running)}; `quorate schedules pause ID` stops one"
         )
-    if is_pruning and undone and left:
+    if is_pruning and failed_ids and removed_ids:
         complain("nothing was deleted, because some schedules could not be stored")
-        return undone.union(left)
-    return undone | await _each(partial(_delete, client), left if is_pruning else [])
+        return failed_ids.union(removed_ids)
+    return failed_ids | await _for_each_schedule(
+        partial(_delete, client), removed_ids if is_pruning else []
+    )
 
 
 def with_explicit_references(definition: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -397,22 +407,24 @@ async def _delete(client: Client, schedule_id: str) -> None:
         await client.alerts.delete(_alert_name(schedule_id))
 
 
-async def _alert(client: Client, plan: Plan, channel: str, undone: set[str]) -> bool:
+async def _create_alerts(client: Client, plan: Plan, channel: str, failed_ids: set[str]) -> bool:
     """Creates an alert for each schedule whose source sends mail. Returns False on a failure."""
 
-    async def watch(schedule_id: str) -> None:
+    async def create_alert(schedule_id: str) -> None:
         path = f"/v1/alerts/{quote(_alert_name(schedule_id))}"
         body = {"watch": "failures", "limit": 1, "schedule": schedule_id, "notify": [channel]}
         await client.transport.json("PUT", path, body)
 
-    mailing = [
+    mailing_ids = [
         row.step.id
         for row in plan.rows
         if isinstance(row.entry, Planned) and row.entry.mails and row.step is not None
     ]
-    if not mailing:
+    if not mailing_ids:
         complain("--notify created no alert, as no entry sends mail: use `quorate alerts set`")
-    if await _each(watch, [each for each in mailing if each not in undone]):
+    if await _for_each_schedule(
+        create_alert, [each for each in mailing_ids if each not in failed_ids]
+    ):
         complain("the schedules run, but --notify could not create alerts for all of them")
         return False
     return True
@@ -422,43 +434,47 @@ def _alert_name(schedule_id: str) -> str:
     return f"import-{schedule_id}"[:LABEL_CHARACTERS_MAX]
 
 
-async def _each(act: Callable[[str], Coroutine[Any, Any, None]], ids: Sequence[str]) -> set[str]:
-    """Calls `act` for each schedule id, and returns the ids for which it failed.
+async def _for_each_schedule(
+    action: Callable[[str], Coroutine[Any, Any, None]], ids: Sequence[str]
+) -> set[str]:
+    """Calls `action` for each schedule id, and returns the ids for which it failed.
 
     Each distinct error is reported once. Raises Unavailable if no node responds.
     """
-    failed: dict[str, list[str]] = {}
+    ids_by_error: dict[str, list[str]] = {}
 
-    async def one(schedule_id: str) -> None:
+    async def run_one(schedule_id: str) -> None:
         try:
-            await act(schedule_id)
+            await action(schedule_id)
         except Unavailable:
             raise
         except QuorateError as error:
-            failed.setdefault(str(error), []).append(schedule_id)
+            ids_by_error.setdefault(str(error), []).append(schedule_id)
 
-    await _at_once(one, ids)
-    for why, these in failed.items():
-        complain(f"schedule {_named(these)}: {why}")
-    return {schedule_id for these in failed.values() for schedule_id in these}
+    await _run_concurrently(run_one, ids)
+    for message, failed_ids in ids_by_error.items():
+        complain(f"schedule {_format_ids(failed_ids)}: {message}")
+    return {schedule_id for failed_ids in ids_by_error.values() for schedule_id in failed_ids}
 
 
-def _named(ids: Sequence[str]) -> str:
+def _format_ids(ids: Sequence[str]) -> str:
     more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
     return f"{', '.join(ids[:NAMED_MAX])}{more}"
 
 
-async def _at_once(act: Callable[[Any], Coroutine[Any, Any, None]], items: Sequence[Any]) -> None:
+async def _run_concurrently(
+    action: Callable[[Any], Coroutine[Any, Any, None]], items: Sequence[Any]
+) -> None:
     """Processes a few items at a time, and stops at the first exception."""
     waiting = iter(items)
 
-    async def some() -> None:
+    async def consume() -> None:
         for item in waiting:
-            await act(item)
+            await action(item)
 
     async with asyncio.TaskGroup() as group:
         for _ in range(min(AT_ONCE, len(items))):
-            group.create_task(some())
+            group.create_task(consume())
 
 
 # -- import report ---------------------------------------------------------------------------------
@@ -474,17 +490,17 @@ LINES_SHOWN_MAX = 8  # per note that applies to many entries
 def refusal(row: Row) -> str:
     """Returns the message for a refused entry: its location, the reason, and its text."""
     assert isinstance(row.entry, Refused)
-    return f"{_place(row)}: {row.entry.why} ({' '.join(row.entry.text.split())[:100]})"
+    return f"{_location(row)}: {row.entry.why} ({' '.join(row.entry.text.split())[:100]})"
 
 
-def _place(row: Row) -> str:
+def _location(row: Row) -> str:
     if row.entry is None:
         return row.place
     name = f" ({row.entry.name})" if row.entry.line and row.entry.name else ""
-    return f"{row.place}, {_entry(row)}{name}"
+    return f"{row.place}, {_entry_label(row)}{name}"
 
 
-def _entry(row: Row) -> str:
+def _entry_label(row: Row) -> str:
     assert row.entry is not None
     return f"line {row.entry.line}" if row.entry.line else row.entry.name or "unnamed"
 
@@ -493,7 +509,7 @@ def show_report(args: Namespace, plans: Sequence[Plan]) -> None:
     """Prints the plan of a dry run."""
     for plan in plans:
         if wants_json(args):
-            print_rows(args, (_fields(row, _becomes(row, args.prune)) for row in plan.rows), ())
+            print_rows(args, (_json_row(row, _action_of(row, args.prune)) for row in plan.rows), ())
             continue
         print(f"{plan.source.name}: {'; '.join(plan.source.assumptions)}")
         place = ""
@@ -501,13 +517,13 @@ def show_report(args: Namespace, plans: Sequence[Plan]) -> None:
             if len(plan.source.parts) > 1 and row.entry and row.place != place:
                 place = row.place
                 print(f"{place}:")
-            _show(row, args.prune)
-        _show_remarks(plan, plan.rows)
+            _print_row(row, args.prune)
+        _print_notes(plan, plan.rows)
         if plan is not plans[-1]:
             print()
 
 
-def _becomes(row: Row, is_pruning: bool) -> str:
+def _action_of(row: Row, is_pruning: bool) -> str:
     if row.step is None:
         return "refused"
     if row.step.does == "pause" and is_pruning:
@@ -515,34 +531,34 @@ def _becomes(row: Row, is_pruning: bool) -> str:
     return "resume" if row.step.resumes and row.step.does == "keep" else row.step.does
 
 
-def _fields(row: Row, becomes: str) -> dict[str, Any]:
+def _json_row(row: Row, action: str) -> dict[str, Any]:
     """Returns a row of the --json output."""
     entry, step = row.entry, row.step
-    found: dict[str, Any] = {"file": row.place, "becomes": becomes}
+    fields: dict[str, Any] = {"file": row.place, "becomes": action}
     if entry is not None:
-        found |= {"line": entry.line or None, "name": entry.name or None, "text": entry.text}
+        fields |= {"line": entry.line or None, "name": entry.name or None, "text": entry.text}
     if isinstance(entry, Refused):
-        found["why"] = entry.why
+        fields["why"] = entry.why
     if step is not None:
-        found |= {"schedule_id": step.id, "definition": step.body or None}
+        fields |= {"schedule_id": step.id, "definition": step.body or None}
     if isinstance(entry, Planned):
-        found |= {"next": list(row.runs), "told": list(entry.assumptions)}
-    return {name: value for name, value in found.items() if value is not None}
+        fields |= {"next": list(row.runs), "told": list(entry.assumptions)}
+    return {name: value for name, value in fields.items() if value is not None}
 
 
-def _show(row: Row, is_pruning: bool) -> None:
-    becomes = _becomes(row, is_pruning)
+def _print_row(row: Row, is_pruning: bool) -> None:
+    action = _action_of(row, is_pruning)
     if row.entry is None:
         assert row.step is not None
-        print(f"  {row.step.id} is no longer in the source: {becomes}")
+        print(f"  {row.step.id} is no longer in the source: {action}")
         return
-    print(f"{_entry(row):>9}  {' '.join(row.entry.text.split())}")
+    print(f"{_entry_label(row):>9}  {' '.join(row.entry.text.split())}")
     if isinstance(row.entry, Refused):
         print(f"{'':11}refused: {row.entry.why}")
     elif row.step is not None:
         paused = " (paused)" if row.step.body.get("paused") else ""
         print(
-            f"{'':11}{becomes} {row.step.id}{paused}: {_format_times(row.runs) or 'no future runs'}"
+            f"{'':11}{action} {row.step.id}{paused}: {_format_times(row.runs) or 'no future runs'}"
         )
 
 
@@ -553,42 +569,44 @@ def _format_times(runs: Sequence[str]) -> str:
     return f"{', '.join(times)} {runs[0].partition('[')[2].rstrip(']')}" if runs else ""
 
 
-def _show_remarks(plan: Plan, rows: Iterable[Row]) -> None:
+def _print_notes(plan: Plan, rows: Iterable[Row]) -> None:
     """Prints each note once, with the entries that it applies to."""
-    remarks: dict[str, list[str]] = {}
+    notes: dict[str, list[str]] = {}
     for row in rows:
         for text in row.entry.assumptions if isinstance(row.entry, Planned) else ():
-            where = _entry(row).removeprefix("line ")
+            location = _entry_label(row).removeprefix("line ")
             if len(plan.source.parts) > 1:
-                where = f"{PurePath(row.place).name} {where}"
-            remarks.setdefault(text, []).append(where)
-    for text, places in remarks.items():
-        more = len(places) - LINES_SHOWN_MAX
-        shown = ", ".join(places[:LINES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+                location = f"{PurePath(row.place).name} {location}"
+            notes.setdefault(text, []).append(location)
+    for text, locations in notes.items():
+        more = len(locations) - LINES_SHOWN_MAX
+        shown = ", ".join(locations[:LINES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
         print(f"* {shown}: {text}")
 
 
 def print_report(args: Namespace, plan: Plan, is_pruned: bool, undone: Collection[str]) -> None:
     """Prints what an import did, with the notes about new and changed schedules."""
-    done = [
-        (row, "failed" if row.step.id in undone else DONE[_becomes(row, is_pruned)])
+    outcomes = [
+        (row, "failed" if row.step.id in undone else DONE[_action_of(row, is_pruned)])
         for row in plan.rows
         if row.step is not None
     ]
     if wants_json(args):
-        print_rows(args, (_fields(row, word) for row, word in done), ())
+        print_rows(args, (_json_row(row, outcome) for row, outcome in outcomes), ())
         return
-    for row, word in done:
-        if word != DONE["keep"]:
+    for row, outcome in outcomes:
+        if outcome != DONE["keep"]:
             what = f": {' '.join(row.entry.text.split())}" if row.entry else ""
-            print(f"{word} {row.step.id if row.step else ''}{what}")
-    _show_remarks(plan, (row for row, word in done if word in (DONE["create"], DONE["change"])))
-    counted = _counted(word for _, word in done)
-    print(f"{plan.source.name}: {counted}; {'; '.join(plan.source.assumptions)}")
+            print(f"{outcome} {row.step.id if row.step else ''}{what}")
+    _print_notes(
+        plan, (row for row, outcome in outcomes if outcome in (DONE["create"], DONE["change"]))
+    )
+    summary = _format_counts(outcome for _, outcome in outcomes)
+    print(f"{plan.source.name}: {summary}; {'; '.join(plan.source.assumptions)}")
 
 
-def _counted(words: Iterable[str]) -> str:
+def _format_counts(outcomes: Iterable[str]) -> str:
     counts: dict[str, int] = {}
-    for word in words:
-        counts[word] = counts.get(word, 0) + 1
-    return ", ".join(f"{count} {word}" for word, count in counts.items()) or "no entries"
+    for outcome in outcomes:
+        counts[outcome] = counts.get(outcome, 0) + 1
+    return ", ".join(f"{count} {outcome}" for outcome, count in counts.items()) or "no entries"

@@ -61,19 +61,19 @@ def of_text(args: Namespace, place: str, text: str) -> Read:
             "`quorate schedules apply`"
         )
     if not documents.is_json(text) and not _YAML.search(text):
-        return _crontab(args, place, text)
+        return _read_crontab(args, place, text)
     zone = args.timezone or "UTC"
     note = f"entries without a time zone use {zone} (--timezone)"
     cronjobs = partial(kubernetes.read, timezone=zone, on_worker=args.run_on == "worker")
     try:
         if not documents.is_json(text):
             return Read(cronjobs(documents.yaml_documents(text)), note)
-        found = documents.json_documents(text)
-        if kubernetes.is_kubernetes(found):
-            return Read(cronjobs(found), note)
-        if dkron.is_dkron(found):
-            return Read(dkron.read(found, timezone=zone), note)
-        value = found[0].value
+        parsed = documents.json_documents(text)
+        if kubernetes.is_kubernetes(parsed):
+            return Read(cronjobs(parsed), note)
+        if dkron.is_dkron(parsed):
+            return Read(dkron.read(parsed, timezone=zone), note)
+        value = parsed[0].value
         if isinstance(value, dict) and "scheduler_version" in value:
             return Read(apscheduler.read_export(text), "jobs of APScheduler")
         if isinstance(value, list) and all(isinstance(e, dict) and "model" in e for e in value):
@@ -87,20 +87,22 @@ def of_text(args: Namespace, place: str, text: str) -> Read:
     )
 
 
-def _crontab(args: Namespace, place: str, text: str) -> Read:
+def _read_crontab(args: Namespace, location: str, text: str) -> Read:
     zone, zone_source = (args.timezone, "--timezone") if args.timezone else machine_zone()
-    users = _has_users(args, place, text)
-    entries = crontab.read(text, timezone=zone, users=users, as_worker=bool(args.any_user))
-    column = "a user before each command" if users else "no user column"
+    has_user_column = _has_user_column(args, location, text)
+    entries = crontab.read(
+        text, timezone=zone, users=has_user_column, as_worker=bool(args.any_user)
+    )
+    column = "a user before each command" if has_user_column else "no user column"
     note = f"times are in {zone} ({zone_source}); {column} (--user-column)"
     return Read(entries, note, may_be_empty=True)
 
 
-def _has_users(args: Namespace, place: str, text: str) -> bool:
+def _has_user_column(args: Namespace, location: str, text: str) -> bool:
     if args.user_column is not None:
         return bool(args.user_column == "yes")
-    if place != STANDARD_INPUT:
-        path = Path(place).absolute()
+    if location != STANDARD_INPUT:
+        path = Path(location).absolute()
         if str(path) == "/etc/crontab" or path.parent.name == "cron.d":
             return True
         if _SPOOL.search(path.as_posix()):
@@ -109,7 +111,7 @@ def _has_users(args: Namespace, place: str, text: str) -> bool:
         return crontab.has_user_column(text, frozenset(_local_users()))
     except ValueError as error:
         raise UsageError(
-            f"cannot tell whether the crontab has a user column: {place}, {error}"
+            f"cannot tell whether the crontab has a user column: {location}, {error}"
         ) from error
 
 
@@ -126,25 +128,30 @@ def _local_users() -> Iterator[str]:
 
 def machine_zone() -> tuple[str, str]:
     """Returns the time zone of this machine's cron, and the setting that it comes from."""
-    found: dict[str, str] = {}
+    zone_by_setting: dict[str, str] = {}
     _, is_zone, zone = os.path.realpath("/etc/localtime").partition(ZONEINFO)
     if is_zone:
-        found["/etc/localtime"] = zone.removeprefix("posix/")
-    if given := os.environ.get("TZ", "").removeprefix(":"):
-        found["TZ"] = given.rpartition(ZONEINFO)[2]
-    if not found and (file := Path("/etc/timezone")).is_file():
-        found["/etc/timezone"] = file.read_text().strip()
-    if not found and not Path("/etc/localtime").exists():
+        zone_by_setting["/etc/localtime"] = zone.removeprefix("posix/")
+    if tz_variable := os.environ.get("TZ", "").removeprefix(":"):
+        zone_by_setting["TZ"] = tz_variable.rpartition(ZONEINFO)[2]
+    if not zone_by_setting and (file := Path("/etc/timezone")).is_file():
+        zone_by_setting["/etc/timezone"] = file.read_text().strip()
+    if not zone_by_setting and not Path("/etc/localtime").exists():
         return "UTC", "this machine has no time zone set"
-    names = {re.sub(r"^(Etc/)?(UTC|UCT|Zulu|Universal)$", "UTC", zone) for zone in found.values()}
+    names = {
+        re.sub(r"^(Etc/)?(UTC|UCT|Zulu|Universal)$", "UTC", zone)
+        for zone in zone_by_setting.values()
+    }
     if len(names) != 1:
-        settings = " but ".join(f"{place} says {zone}" for place, zone in found.items())
+        settings = " but ".join(
+            f"{setting} says {zone}" for setting, zone in zone_by_setting.items()
+        )
         raise UsageError(
             "this machine's time zone, which the import uses for a crontab, is unclear "
             f"({settings or '/etc/localtime has no name'}): pass it, for example --timezone "
             "Europe/Berlin"
         )
-    return names.pop(), " and ".join(found)
+    return names.pop(), " and ".join(zone_by_setting)
 
 
 def of_file(args: Namespace, path: Path, raw: bytes) -> Read | None:
@@ -152,9 +159,9 @@ def of_file(args: Namespace, path: Path, raw: bytes) -> Read | None:
     if raw.startswith(SQLITE):
         import sqlite3
 
-        place = f"file:{quote(str(path.absolute()))}?mode=ro"
-        with closing(sqlite3.connect(place, uri=True)) as connection:
-            return _of_tables(args, str(path), connection)
+        uri = f"file:{quote(str(path.absolute()))}?mode=ro"
+        with closing(sqlite3.connect(uri, uri=True)) as connection:
+            return _read_tables(args, str(path), connection)
     if not is_shelf(path):
         return None
     import dbm
@@ -187,10 +194,10 @@ def of_database(args: Namespace, address: str) -> tuple[str, Read]:
     except Exception as error:  # The driver is optional, so its exceptions cannot be named.
         raise UsageError(f"cannot open the database {mask_urls(address)}: {error}") from error
     with closing(connection):
-        return database.shown, _of_tables(args, database.shown, connection)
+        return database.shown, _read_tables(args, database.shown, connection)
 
 
-def _of_tables(args: Namespace, place: str, connection: Any) -> Read:
+def _read_tables(args: Namespace, location: str, connection: Any) -> Read:
     """Reads the table of APScheduler, or else the tables of django-celery-beat."""
     jobs = _rows(connection, JOBS)
     if not isinstance(jobs, str):
@@ -198,20 +205,20 @@ def _of_tables(args: Namespace, place: str, connection: Any) -> Read:
             states = [bytes(row["job_state"]) for row in jobs]
             return Read(apscheduler.read_rows(states), f"table {JOBS}")
         except (KeyError, TypeError, ValueError) as error:
-            raise UsageError(f"the table {JOBS} in {place} cannot be read: {error}") from error
-    found = {name: _rows(connection, BEAT_PREFIX + name) for name in MODELS}
-    tasks = found["periodictask"]
+            raise UsageError(f"the table {JOBS} in {location} cannot be read: {error}") from error
+    rows_by_table = {name: _rows(connection, BEAT_PREFIX + name) for name in MODELS}
+    tasks = rows_by_table["periodictask"]
     if isinstance(tasks, str):
         raise UsageError(
-            f"the database {place} has no readable table of APScheduler ({JOBS}: {jobs}) or of "
+            f"the database {location} has no readable table of APScheduler ({JOBS}: {jobs}) or of "
             f"django-celery-beat ({BEAT_PREFIX}periodictask: {tasks})"
         )
     tables = {}
-    for name, rows in found.items():
+    for name, rows in rows_by_table.items():
         # Older versions of django-celery-beat lack some tables, and then no task refers to them.
         column = name.removesuffix("schedule") + "_id"
         if isinstance(rows, str) and any(task.get(column) is not None for task in tasks):
-            raise UsageError(f"the table {BEAT_PREFIX}{name} in {place} cannot be read: {rows}")
+            raise UsageError(f"the table {BEAT_PREFIX}{name} in {location} cannot be read: {rows}")
         tables[name] = {} if isinstance(rows, str) else {row["id"]: row for row in rows}
     zone = args.timezone or "UTC"
     return Read(celery_beat.read_models(tables, zone), "tables of django-celery-beat")
@@ -234,17 +241,17 @@ def of_program(spec: str) -> Read:
     from ....extend import load_module
 
     module, name = load_module(spec)
-    found = getattr(module, name, None)
-    if type(found).__module__.startswith("quorate."):
+    target = getattr(module, name, None)
+    if type(target).__module__.startswith("quorate."):
         raise UsageError(
             f"{spec} is a Quorate app and needs no import: its workers store its schedules when "
             "they start"
         )
-    if hasattr(found, "get_jobs"):
-        return Read(apscheduler.from_scheduler(found), "jobs of APScheduler")
-    if hasattr(getattr(found, "conf", None), "beat_schedule"):
+    if hasattr(target, "get_jobs"):
+        return Read(apscheduler.from_scheduler(target), "jobs of APScheduler")
+    if hasattr(getattr(target, "conf", None), "beat_schedule"):
         try:
-            return Read(celery_beat.from_app(found), "beat_schedule of Celery")
+            return Read(celery_beat.from_app(target), "beat_schedule of Celery")
         except ImportError as error:
             raise UsageError(
                 f"a task module of the Celery application {spec} cannot be imported: {error}"
@@ -283,73 +290,77 @@ def sources(args: Namespace) -> list[Source]:
         zone(args.timezone or "UTC")
     except ValueError as error:
         raise UsageError(f"the value of --timezone is invalid: {error}") from error
-    found = [_source(args, place) for place in args.files]
+    all_sources = [_read_source(args, place) for place in args.files]
     if args.source is None:
-        return found
-    parts = [part for source in found for part in source.parts]
-    notes = dict.fromkeys(line for source in found for line in source.assumptions)
+        return all_sources
+    parts = [part for source in all_sources for part in source.parts]
+    notes = dict.fromkeys(line for source in all_sources for line in source.assumptions)
     return [Source(args.source, parts, list(notes))]
 
 
-def _source(args: Namespace, place: str) -> Source:
-    if place == "-":
+def _read_source(args: Namespace, location: str) -> Source:
+    if location == "-":
         if args.source is None and not args.dry_run:
             raise UsageError(
                 "standard input has no name by which the next import could find its schedules: "
                 "give it one, for example --source web1"
             )
-        read = _text(args, STANDARD_INPUT, sys.stdin.buffer.read())
-        return _joined(STANDARD_INPUT, [(STANDARD_INPUT, read)])
-    path = Path(place)
-    if "://" in place:
-        shown, read = of_database(args, place)
-        return _joined(shown, [(shown, read)])
-    if _PROGRAM.fullmatch(place) and not path.exists():
-        return _joined(place, [(place, of_program(place))])
+        read = _read_text(args, STANDARD_INPUT, sys.stdin.buffer.read())
+        return _build_source(STANDARD_INPUT, [(STANDARD_INPUT, read)])
+    path = Path(location)
+    if "://" in location:
+        masked_url, read = of_database(args, location)
+        return _build_source(masked_url, [(masked_url, read)])
+    if _PROGRAM.fullmatch(location) and not path.exists():
+        return _build_source(location, [(location, of_program(location))])
     name = f"{socket.gethostname()}:{path.absolute().resolve()}"
     try:
         if not path.is_dir():
-            return _joined(name, [(place, _file(args, path))])
-        files, left_out = _files_of(path)
-        notes = [f"ignored, as cron ignores them: {', '.join(left_out)}"] if left_out else []
-        return _joined(name, [(str(file), _file(args, file)) for file in files], notes)
+            return _build_source(name, [(location, _read_file(args, path))])
+        files, ignored = _files_of(path)
+        notes = [f"ignored, as cron ignores them: {', '.join(ignored)}"] if ignored else []
+        return _build_source(name, [(str(file), _read_file(args, file)) for file in files], notes)
     except OSError as error:
         raise UsageError(
-            f"cannot read the schedules in {place}: {error.strerror or error}"
+            f"cannot read the schedules in {location}: {error.strerror or error}"
         ) from error
 
 
-def _joined(name: str, found: Sequence[tuple[str, Read]], notes: Sequence[str] = ()) -> Source:
-    if not any(read.entries or read.may_be_empty for _, read in found):
+def _build_source(
+    name: str, reads: Sequence[tuple[str, Read]], notes: Sequence[str] = ()
+) -> Source:
+    if not any(read.entries or read.may_be_empty for _, read in reads):
         raise UsageError(
             f"{name} has no schedules, so nothing was changed: is it the right source?"
         )
-    parts = [Part(place, read.entries) for place, read in found]
-    return Source(name, parts, [*dict.fromkeys(read.assumptions for _, read in found), *notes])
+    parts = [Part(location, read.entries) for location, read in reads]
+    return Source(name, parts, [*dict.fromkeys(read.assumptions for _, read in reads), *notes])
 
 
 def _files_of(folder: Path) -> tuple[list[Path], list[str]]:
     files = sorted(path for path in folder.iterdir() if path.is_file())
-    found = [path for path in files if _READ_BY_CRON.fullmatch(path.name)]
-    if not found:
+    cron_files = [path for path in files if _READ_BY_CRON.fullmatch(path.name)]
+    if not cron_files:
         raise UsageError(f"{folder} has no file that cron would read: name the files explicitly")
-    return found, [path.name for path in files if path not in found and path.name != ".placeholder"]
+    return cron_files, [
+        path.name for path in files if path not in cron_files and path.name != ".placeholder"
+    ]
 
 
-def _file(args: Namespace, path: Path) -> Read:
+def _read_file(args: Namespace, path: Path) -> Read:
     """Reads a source file. Some dbm implementations add a suffix to the file name, so the path may
     not exist."""
     raw = b"" if not path.exists() and is_shelf(path) else path.read_bytes()
-    return of_file(args, path, raw) or _text(args, str(path), raw)
+    return of_file(args, path, raw) or _read_text(args, str(path), raw)
 
 
-def _text(args: Namespace, place: str, raw: bytes) -> Read:
+def _read_text(args: Namespace, location: str, raw: bytes) -> Read:
     try:
         text = decode_text(raw, args.encoding or "")
     except ValueError as error:
         raise UsageError(
-            f"cannot decode the schedules in {place}: {error}, or pass --encoding windows-1252"
+            f"cannot decode the schedules in {location}: {error}, or pass --encoding windows-1252"
         ) from error
     if not text.strip():
-        raise UsageError(f"{place} is empty, so nothing was changed: is it the right file?")
-    return of_text(args, place, text if "\n" in text else text.replace("\r", "\n"))
+        raise UsageError(f"{location} is empty, so nothing was changed: is it the right file?")
+    return of_text(args, location, text if "\n" in text else text.replace("\r", "\n"))

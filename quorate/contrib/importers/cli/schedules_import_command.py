@@ -76,8 +76,8 @@ def add(
         scope=scope,
         help="the files' encoding if it is not Unicode, e.g. windows-1252",
     )
-    for flag, more in overrides:
-        option(parser, flag, scope=scope, **more)
+    for flag, flag_options in overrides:
+        option(parser, flag, scope=scope, **flag_options)
 
 
 def run_import(fields_of: FieldsOf, args: Namespace) -> int:
@@ -85,8 +85,8 @@ def run_import(fields_of: FieldsOf, args: Namespace) -> int:
     from .import_runner import import_all
     from .read_sources import sources
 
-    found = sources(args)
+    import_sources = sources(args)
     options = fields_of(args)
     if "timezone" in options:
         del options["timezone"]  # It applies only to entries without a time zone.
-    return with_client(args, lambda client: import_all(client, args, found, options))
+    return with_client(args, lambda client: import_all(client, args, import_sources, options))

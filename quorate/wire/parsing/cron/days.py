@@ -67,9 +67,9 @@ def parse_days(fields: tuple[str, ...], hash_id: str) -> Days:
         if term == "lw":
             last_working = True
         elif end := _FROM_END.fullmatch(term):
-            from_end.append(_bounded(int(end[1] or 0), 0, 30, DAY, term))
+            from_end.append(_check_range(int(end[1] or 0), 0, 30, DAY, term))
         elif near := _NEAREST.fullmatch(term):
-            nearest.append(_bounded(int(near[1] or near[2]), 1, 31, DAY, term))
+            nearest.append(_check_range(int(near[1] or near[2]), 1, 31, DAY, term))
         else:
             days.extend(values(DAY, term, hash_id))
     weekdays: list[int] = []
@@ -79,7 +79,7 @@ def parse_days(fields: tuple[str, ...], hash_id: str) -> Days:
             which = 0 if ordinal[2] == "l" else int(ordinal[2])
             nth.extend((day, which) for day in values(WEEKDAY, ordinal[1], hash_id))
         elif last := _LAST.fullmatch(term):
-            nth.append((_one(last[1] or last[2], term, hash_id), 0))
+            nth.append((_single_weekday(last[1] or last[2], term, hash_id), 0))
         else:
             weekdays.extend(values(WEEKDAY, term, hash_id))
     return Days(
@@ -119,52 +119,54 @@ def _next_in_any_year(days: Days, from_day: int) -> int | None:
         return None
     if days.every:
         return from_day
-    return _next_plain(days, from_day) if days.plain else _next_other(days, from_day)
+    return _next_plain(days, from_day) if days.plain else _next_extended(days, from_day)
 
 
 def days_of_month(days: Days, year: int, month: int) -> list[int]:
     """Returns the matching days of one month. This supports all field syntaxes."""
     if month not in days.months:
         return []
-    first, length = monthrange(year, month)
-    chosen = {day for day in days.days if day <= length}
-    chosen |= {length - back for back in days.from_end if back < length}
-    chosen |= {_nearest(day, first, length) for day in days.nearest if day <= length}
+    first_weekday, length = monthrange(year, month)
+    by_day = {day for day in days.days if day <= length}
+    by_day |= {length - back for back in days.from_end if back < length}
+    by_day |= {
+        _nearest_working_day(day, first_weekday, length) for day in days.nearest if day <= length
+    }
     if days.last_working:
-        chosen.add(_nearest(length, first, length))
-    named = set()
+        by_day.add(_nearest_working_day(length, first_weekday, length))
+    by_weekday = set()
     for weekday in days.weekdays:
-        named |= set(_weekdays(weekday, first, length))
+        by_weekday |= set(_weekdays(weekday, first_weekday, length))
     for weekday, which in days.nth:
-        all_of_it = _weekdays(weekday, first, length)
-        named |= set(all_of_it[which - 1 : which] if which else all_of_it[-1:])
-    return sorted(chosen & named if days.both else chosen | named)
+        occurrences = _weekdays(weekday, first_weekday, length)
+        by_weekday |= set(occurrences[which - 1 : which] if which else occurrences[-1:])
+    return sorted(by_day & by_weekday if days.both else by_day | by_weekday)
 
 
 @lru_cache(maxsize=CACHE_DAYS_MAX)
 def _next_plain(days: Days, from_day: int) -> int | None:
     try:
-        at_s: float = _stepper(days).get_next(float, start_time=float(from_day * DAY_S - 1))
+        at_s: float = _day_iterator(days).get_next(float, start_time=float(from_day * DAY_S - 1))
     except (ValueError, OverflowError, OSError):  # No match in range, or after the year 9999.
         return None
     return int(at_s) // DAY_S
 
 
 @lru_cache(maxsize=CACHE_DAYS_MAX)
-def _stepper(days: Days) -> croniter:
+def _day_iterator(days: Days) -> croniter:
     """Returns a cached croniter that iterates over the matching days. Sharing it is safe because
     each caller passes its start time."""
     from croniter import croniter  # Imported late, because most nodes never need it.
 
-    monthly, weekly = _written(days.days, 31), _written(days.weekdays, 7)
-    if not days.both and "*" in (monthly, weekly):
-        monthly, weekly = "*", "*"  # one of them always matches, and one of them is enough
-    text = f"0 0 {monthly} {_written(days.months, 12)} {weekly}"
+    day_field, weekday_field = _format_field(days.days, 31), _format_field(days.weekdays, 7)
+    if not days.both and "*" in (day_field, weekday_field):
+        day_field, weekday_field = "*", "*"  # one of them always matches, and one of them is enough
+    text = f"0 0 {day_field} {_format_field(days.months, 12)} {weekday_field}"
     return croniter(text, 0.0, day_or=not days.both, max_years_between_matches=YEARS_MAX)
 
 
 @lru_cache(maxsize=CACHE_DAYS_MAX)
-def _next_other(days: Days, from_day: int) -> int | None:
+def _next_extended(days: Days, from_day: int) -> int | None:
     start = date.fromordinal(EPOCH_DAY + from_day)
     year, month = start.year, start.month
     for _ in range(YEARS_MAX * 12 + 1):
@@ -176,34 +178,35 @@ def _next_other(days: Days, from_day: int) -> int | None:
     return None
 
 
-def _written(numbers: tuple[int, ...], count: int) -> str:
+def _format_field(numbers: tuple[int, ...], count: int) -> str:
     return "*" if len(numbers) == count else ",".join(map(str, numbers))
 
 
-def _weekdays(weekday: int, first: int, length: int) -> list[int]:
-    """Returns the days of the month that are this weekday; `first` is the weekday of the 1st."""
-    return list(range((weekday - 1 - first) % 7 + 1, length + 1, 7))
+def _weekdays(weekday: int, first_weekday: int, length: int) -> list[int]:
+    """Returns the days of the month that are this weekday; `first_weekday` is the weekday of the
+    1st."""
+    return list(range((weekday - 1 - first_weekday) % 7 + 1, length + 1, 7))
 
 
-def _nearest(day: int, first: int, length: int) -> int:
+def _nearest_working_day(day: int, first_weekday: int, length: int) -> int:
     """Implements cron's `W`: returns the Monday to Friday nearest to `day` within the month.
-    `first` is the weekday of the 1st, and `length` is the number of days in the month."""
-    beyond = (first + day - 1) % 7 - SATURDAY
-    if beyond < 0:
+    `first_weekday` is the weekday of the 1st, and `length` is the number of days in the month."""
+    days_past_saturday = (first_weekday + day - 1) % 7 - SATURDAY
+    if days_past_saturday < 0:
         return day
-    if beyond == 0:
+    if days_past_saturday == 0:
         return day - 1 if day > 1 else day + 2
     return day + 1 if day < length else day - 2
 
 
-def _one(text: str, term: str, hash_id: str) -> int:
+def _single_weekday(text: str, term: str, hash_id: str) -> int:
     found = values(WEEKDAY, text, hash_id)
     if len(found) != 1:
         raise impossible(WEEKDAY, term)
     return found[0]
 
 
-def _bounded(number: int, low: int, high: int, place: int, term: str) -> int:
+def _check_range(number: int, low: int, high: int, position: int, term: str) -> int:
     if not low <= number <= high:
-        raise impossible(place, term)
+        raise impossible(position, term)
     return number

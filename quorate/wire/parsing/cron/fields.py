@@ -42,8 +42,8 @@ FIRST_YEAR, LAST_YEAR = 1970, 2199
 LIMITS = ((0, 59), (0, 59), (0, 23), (1, 31), (1, 12), (0, 6))
 HASHED_DAY = "h(1-28)"  # a hash must not fall on a day that some months do not have
 
-_CRONITER_PLACE = (5, 0, 1, 2, 3, 4)  # croniter wants the seconds last
-_DRAWN = re.compile(r"(^|,)r($|[,(/])")
+_CRONITER_POSITION = (5, 0, 1, 2, 3, 4)  # croniter wants the seconds last
+_RANDOM = re.compile(r"(^|,)r($|[,(/])")
 _HASHED = re.compile(r"(^|,)h($|[,(/])")
 _YEARS = re.compile(r"(?:\*|(\d{4})(?:-(\d{4}))?)(?:/([1-9]\d{0,3}))?")
 _EQUAL_RANGE = re.compile(r"^(\w+)-\1(/[1-9]\d*)?$")
@@ -85,14 +85,14 @@ def split(expression: str) -> tuple[str, ...]:
     fields = fields if len(fields) > 5 else ("0", *fields)
     fields = fields if len(fields) == 7 else (*fields, "*")
     for field, name in zip(fields, FIELDS, strict=True):
-        if _DRAWN.search(field):
+        if _RANDOM.search(field):
             raise TimingError(
                 f"cron {text!r}: {field!r} asks for a random {name}, which is not supported: "
                 "write a fixed value, or H, which derives one from the schedule's id"
             )
     return tuple(
-        "*" if field == "?" and place in (DAY, WEEKDAY) else field
-        for place, field in enumerate(fields)
+        "*" if field == "?" and position in (DAY, WEEKDAY) else field
+        for position, field in enumerate(fields)
     )
 
 
@@ -134,26 +134,26 @@ def values(place: int, field: str, hash_id: str) -> tuple[int, ...]:
     """Expands the field at position `place` to its sorted values. Raises TimingError."""
     from croniter import croniter
 
-    terms = [_plain(place, term) for term in field.split(",")]
+    terms = [_normalise_term(place, term) for term in field.split(",")]
     if not all(terms):  # croniter would take it for a star
         raise TimingError(f"cron: remove the trailing or doubled comma in the {FIELDS[place]}")
-    alone = ["*"] * 6
-    alone[_CRONITER_PLACE[place]] = ",".join(terms)
+    croniter_fields = ["*"] * 6
+    croniter_fields[_CRONITER_POSITION[place]] = ",".join(terms)
     # The seed includes the position, because croniter uses overlapping bits of one hash for all
     # fields.
-    drawn_from = f"{place}/{hash_id}".encode()
+    seed = f"{place}/{hash_id}".encode()
     try:
         if "?" in field or "+" in field:
             raise impossible(place, field)
-        expanded, nth = croniter.expand(" ".join(alone), hash_id=drawn_from)
+        expanded, nth = croniter.expand(" ".join(croniter_fields), hash_id=seed)
     except (ValueError, TypeError, KeyError, IndexError):
         raise impossible(place, field) from None
-    found = expanded[_CRONITER_PLACE[place]]
+    field_values = expanded[_CRONITER_POSITION[place]]
     low, high = LIMITS[place]
-    if found == ["*"]:
+    if field_values == ["*"]:
         return tuple(range(low, high + 1))
-    numbers = sorted({int(v) for v in found if isinstance(v, int)})
-    if nth or len(numbers) != len(set(found)) or not numbers:
+    numbers = sorted({int(v) for v in field_values if isinstance(v, int)})
+    if nth or len(numbers) != len(set(field_values)) or not numbers:
         raise impossible(place, field)
     return tuple(numbers)
 
@@ -162,23 +162,23 @@ def impossible(place: int, field: str) -> TimingError:
     return TimingError(f"cron: {field!r} is not a valid value for the {FIELDS[place]}")
 
 
-def _plain(place: int, term: str) -> str:
+def _normalise_term(position: int, term: str) -> str:
     if equal := _EQUAL_RANGE.match(term):
         return equal[1]
     if stepped := _STEPPED_RANGE.fullmatch(term):
-        return _unwrapped(place, *stepped.groups()) or term
-    return HASHED_DAY if term == "h" and place == DAY else term
+        return _expand_wrapping_range(position, *stepped.groups()) or term
+    return HASHED_DAY if term == "h" and position == DAY else term
 
 
-def _unwrapped(place: int, start: str, end: str, step: str) -> str:
+def _expand_wrapping_range(position: int, start: str, end: str, step: str) -> str:
     """Lists the values of a range that wraps around: hours `23-7/2` are `23,1,3,5,7`. Returns an
     empty string for any other range, including an invalid one."""
     try:
-        (first,), (last,) = values(place, start, ""), values(place, end, "")
+        (first,), (last,) = values(position, start, ""), values(position, end, "")
     except TimingError:
         return ""
     if first <= last:
         return ""
-    low, high = LIMITS[place]
+    low, high = LIMITS[position]
     cycle = [*range(first, high + 1), *range(low, last + 1)]
     return ",".join(map(str, cycle[:: int(step)]))

@@ -32,44 +32,44 @@ class Expression(Struct, frozen=True):
     def next_local(self, after_s: int) -> int | None:
         """Returns the first matching second strictly after `after_s`, both in local time."""
         day, second = divmod(after_s + 1, DAY_S)
-        found = next_day(self.days, day)
-        if found is None:
+        matching_day = next_day(self.days, day)
+        if matching_day is None:
             return None
-        if found == day:
+        if matching_day == day:
             at_s = self._next_in_day(second)
             if at_s is not None:
                 return day * DAY_S + at_s
-            found = next_day(self.days, day + 1)
-            if found is None:
+            matching_day = next_day(self.days, day + 1)
+            if matching_day is None:
                 return None
-        return found * DAY_S + self.hours[0] * 3600 + self.minutes[0] * 60 + self.seconds[0]
+        return matching_day * DAY_S + self.hours[0] * 3600 + self.minutes[0] * 60 + self.seconds[0]
 
     def _next_in_day(self, from_s: int) -> int | None:
         hour, minute, second = from_s // 3600, from_s // 60 % 60, from_s % 60
-        at = bisect_left(self.hours, hour)
-        if at == len(self.hours):
+        index = bisect_left(self.hours, hour)
+        if index == len(self.hours):
             return None
-        if self.hours[at] == hour:
+        if self.hours[index] == hour:
             in_hour = self._next_in_hour(minute, second)
             if in_hour is not None:
                 return hour * 3600 + in_hour
-            at += 1
-            if at == len(self.hours):
+            index += 1
+            if index == len(self.hours):
                 return None
-        return self.hours[at] * 3600 + self.minutes[0] * 60 + self.seconds[0]
+        return self.hours[index] * 3600 + self.minutes[0] * 60 + self.seconds[0]
 
     def _next_in_hour(self, minute: int, second: int) -> int | None:
-        at = bisect_left(self.minutes, minute)
-        if at == len(self.minutes):
+        index = bisect_left(self.minutes, minute)
+        if index == len(self.minutes):
             return None
-        if self.minutes[at] == minute:
+        if self.minutes[index] == minute:
             in_minute = bisect_left(self.seconds, second)
             if in_minute < len(self.seconds):
                 return minute * 60 + self.seconds[in_minute]
-            at += 1
-            if at == len(self.minutes):
+            index += 1
+            if index == len(self.minutes):
                 return None
-        return self.minutes[at] * 60 + self.seconds[0]
+        return self.minutes[index] * 60 + self.seconds[0]
 
 
 def parse(text: str, schedule_id: str) -> Expression:
@@ -95,7 +95,7 @@ def _parsed(fields: tuple[str, ...], hash_id: str) -> Expression:
         values(MINUTE, fields[MINUTE], hash_id),
         values(HOUR, fields[HOUR], hash_id),
         parse_days(fields, hash_id),
-        any(fields[place].startswith(("*", "h/")) for place in (SECOND, MINUTE, HOUR)),
+        any(fields[position].startswith(("*", "h/")) for position in (SECOND, MINUTE, HOUR)),
     )
     if next_day(parsed.days, 0) is None:
         *_, day, month, weekday, year = fields

@@ -110,10 +110,10 @@ class Zone:
 
         self.name = name
         self.info = ZoneInfo.from_file(BytesIO(data), key=name)
-        self._listed, rule = _read(data)
-        self._ruled = b"," in rule  # the rule for later years has a summer time
-        self._last_year = _year(self._listed[-1]) if self._listed else 0
-        self._years: dict[int, tuple[Change, ...]] = {}
+        self._transition_times, rule = _read_tzif(data)
+        self._has_dst_rule = b"," in rule  # the rule for later years has a summer time
+        self._last_year = _year(self._transition_times[-1]) if self._transition_times else 0
+        self._changes_by_year: dict[int, tuple[Change, ...]] = {}
 
     def offset_s(self, at_s: int) -> int:
         offset = datetime.fromtimestamp(at_s, self.info).utcoffset()
@@ -126,24 +126,24 @@ class Zone:
     def stretches(self, from_s: int) -> Iterator[Stretch]:
         """Yields the constant-offset intervals that end after `from_s`. Long ones may be split."""
         offset_s = self.offset_s(from_s)
-        if not self._moves(_year(from_s) - 1):
+        if not self._can_change(_year(from_s) - 1):
             yield Stretch(from_s, END_S, offset_s, offset_s, offset_s)
             return
         year = _year(from_s)
         changes = [*self._changes(year - 1), *self._changes(year)]
-        at = bisect_right(changes, from_s, key=lambda change: change.at_s)
+        index = bisect_right(changes, from_s, key=lambda change: change.at_s)
         start_s, before_s = from_s, offset_s
-        if at:
-            start_s, before_s = changes[at - 1].at_s, changes[at - 1].before_s
+        if index:
+            start_s, before_s = changes[index - 1].at_s, changes[index - 1].before_s
         while start_s < END_S:
-            for change in changes[at:]:
+            for change in changes[index:]:
                 yield Stretch(start_s, change.at_s, offset_s, before_s, change.after_s)
                 start_s, before_s, offset_s = change.at_s, offset_s, change.after_s
             year += 1
-            if not self._moves(year):
+            if not self._can_change(year):
                 yield Stretch(start_s, END_S, offset_s, before_s, offset_s)
                 return
-            changes, at = list(self._changes(year)), 0
+            changes, index = list(self._changes(year)), 0
 
     def instant_s(self, local_s: int) -> int:
         """Converts a local time to UTC seconds. A repeated local time gives its first occurrence,
@@ -153,35 +153,39 @@ class Zone:
                 return max(stretch.start_s, local_s - stretch.offset_s)
         return END_S
 
-    def _moves(self, year: int) -> bool:
+    def _can_change(self, year: int) -> bool:
         """Returns whether the offset can change in this year or later."""
-        return self._ruled or year <= self._last_year
+        return self._has_dst_rule or year <= self._last_year
 
     def _changes(self, year: int) -> tuple[Change, ...]:
-        found = self._years.get(year)
+        found = self._changes_by_year.get(year)
         if found is None:
-            found = self._years[year] = tuple(self._find_changes(year))
+            found = self._changes_by_year[year] = tuple(self._find_changes(year))
         return found
 
     def _find_changes(self, year: int) -> Iterator[Change]:
-        if not self._moves(year):
+        if not self._can_change(year):
             return
         first_s, end_s = _year_start_s(year), _year_start_s(year + 1)
-        listed = [s for s in self._listed if first_s <= s < end_s]
+        listed = [s for s in self._transition_times if first_s <= s < end_s]
         probed = {*range(first_s, end_s, WEEK_S), *listed, *(s - 1 for s in listed), end_s - 1}
-        left_s, left = first_s - 1, self.offset_s(first_s - 1)
+        left_s, left_offset_s = first_s - 1, self.offset_s(first_s - 1)
         for right_s in sorted(probed):
-            right = self.offset_s(right_s)
-            if right != left:
-                yield Change(self._halve(left_s, right_s, left), left, right)
-            left_s, left = right_s, right
+            right_offset_s = self.offset_s(right_s)
+            if right_offset_s != left_offset_s:
+                yield Change(
+                    self._bisect_change(left_s, right_s, left_offset_s),
+                    left_offset_s,
+                    right_offset_s,
+                )
+            left_s, left_offset_s = right_s, right_offset_s
 
-    def _halve(self, left_s: int, right_s: int, left: int) -> int:
+    def _bisect_change(self, left_s: int, right_s: int, left_offset_s: int) -> int:
         """Finds an offset change by bisection: returns the first second after `left_s` whose UTC
-        offset is no longer `left`."""
+        offset is no longer `left_offset_s`."""
         while right_s - left_s > 1:
             middle_s = (left_s + right_s) // 2
-            if self.offset_s(middle_s) == left:
+            if self.offset_s(middle_s) == left_offset_s:
                 left_s = middle_s
             else:
                 right_s = middle_s
@@ -192,7 +196,7 @@ class Zone:
 def zone(name: str) -> Zone:
     """Loads a time zone by its IANA name. Raises TimingError for an unknown name."""
     if name not in _names():
-        raise TimingError(_unknown(name), "/timezone")
+        raise TimingError(_unknown_zone_message(name), "/timezone")
     return Zone(name, _file("zoneinfo", *name.split("/")).read_bytes())
 
 
@@ -219,21 +223,21 @@ def _file(*names: str) -> Traversable:
     return files("tzdata").joinpath(*names)
 
 
-def _unknown(name: str) -> str:
+def _unknown_zone_message(name: str) -> str:
     if len(name) > NAME_CHARACTERS_MAX:
         return "the time zone is not an IANA name: write one like Europe/Berlin"
     return f"there is no time zone {name!r}: write an IANA name like {suggest_zone(name, _names())}"
 
 
-def _read(data: bytes) -> tuple[list[int], bytes]:
+def _read_tzif(data: bytes) -> tuple[list[int], bytes]:
     """Returns the transition times and the rule of a TZif file, which `zoneinfo` does not
     expose."""
-    old = struct.unpack(">6l", data[20:44])
-    skipped = _body_bytes(old, 4)
-    head = data[44 + skipped :]
-    counts = struct.unpack(">6l", head[20:44])
-    times = struct.unpack(f">{counts[3]}q", head[44 : 44 + 8 * counts[3]])
-    rule = head[44 + _body_bytes(counts, 8) :].strip(b"\n")
+    v1_counts = struct.unpack(">6l", data[20:44])
+    v1_body_bytes = _body_bytes(v1_counts, 4)
+    v2_data = data[44 + v1_body_bytes :]
+    counts = struct.unpack(">6l", v2_data[20:44])
+    times = struct.unpack(f">{counts[3]}q", v2_data[44 : 44 + 8 * counts[3]])
+    rule = v2_data[44 + _body_bytes(counts, 8) :].strip(b"\n")
     return [s for s in times if s > 0], rule
 
 

@@ -1,7 +1,8 @@
-"""Writes `cluster/api/places.txt`, by which a node finds the handler of a request without loading
-all others.
+"""Writes `cluster/api/route_locations.txt`, by which a node finds the handler of a request without
+loading all others.
 
-PYTHONPATH=. python tests/api/make_places.py        # after a change of a path or of its module
+PYTHONPATH=. python tests/api/make_route_locations.py        # after a change of a path or of its
+module
 """
 
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 from cluster import api
 from cluster.api.route_table import TABLE
 
-TARGET = Path(api.__file__).with_name("places.txt")
+TARGET = Path(api.__file__).with_name("route_locations.txt")
 
 
 def text() -> str:
