@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec import msgpack
 
 from cluster.history import hourly_and_daily_totals
-from cluster.history.chunks import chunk_codec, inverted_index, search_skip_hashes
+from cluster.history.chunks import chunk_codec, chunk_signatures_for_search, inverted_index
 from cluster.history.chunks.chunk_codec import Chunk, Values
 from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.job_rows_to_records import spec_bytes
@@ -124,7 +124,9 @@ def sum_up(path: Path) -> None:
             for (chunk_id,) in ids[: MADE + 1]
         ]
         again = zip(ids, [*said[:1], *islice(cycle(said[1:] or said), len(ids) - 1)], strict=True)
-        search_skip_hashes.write(db, ((chunk_id, each) for (chunk_id,), each in again if each))
+        chunk_signatures_for_search.write(
+            db, ((chunk_id, each) for (chunk_id,), each in again if each)
+        )
     _post(db)
     store.close()
 

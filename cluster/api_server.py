@@ -25,7 +25,7 @@ from cluster.api.app import build_app
 from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION
 from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.api.http.tls import CHECK_INTERVAL_S, ServerCertificate
-from cluster.api.workers.stream import CONNECTIONS
+from cluster.api.workers.stream_websocket import CONNECTIONS
 from cluster.machine.access.api_keys import Key
 from cluster.preflight import NodeStartError, explain_bind_error
 from cluster.settings import Settings, parse_address

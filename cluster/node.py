@@ -18,8 +18,9 @@ from cluster.actors.actor import Actor
 from cluster.actors.alerts.actor_setup import alert_duties
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
-from cluster.actors.dispatch.pinned_job_timeout import ReleaseWatch
+from cluster.actors.dispatch.missing_release_timeout import ReleaseWatch
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.actors.history.gap_fetcher import Fetcher
 from cluster.actors.history.member_removal_check import RemovalCheck
 from cluster.actors.history.recorder import HistoryRecorder
@@ -39,7 +40,6 @@ from cluster.actors.schedules.launch_fast_path import FastPathLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import CellHooks, Services
-from cluster.actors.step_backpressure import StepCapacity
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import ClockWatch
 from cluster.actors.time.time_corrector import TimeCorrector

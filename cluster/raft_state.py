@@ -27,8 +27,8 @@ from cluster.consensus.members.regions_and_generations import (
 from cluster.consensus.public_types import ReadError, ReadFailure
 from cluster.consensus.read_only_views import Health, applied_members, health_of, regions_of
 from cluster.consensus_settings import api_url, members_of
+from cluster.machine import cell_split_table
 from cluster.machine import snapshot as machine_snapshot
-from cluster.machine import splits
 from cluster.machine.apply import Strictness, apply_batch_in_steps
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
@@ -354,7 +354,7 @@ class RaftState:
         return self.feature_level >= LEVEL_12
 
     def guests(self) -> tuple[str, ...]:
-        split = splits.splits(self.state).current
+        split = cell_split_table.splits(self.state).current
         return () if split is None else split.members
 
     def has_state_on_disk(self) -> bool:
@@ -400,7 +400,7 @@ class RaftState:
     async def before_truncate(self, index: int) -> None:
         # A snapshot from after a split lacks the moved tenants, so a member of the new cell that
         # received it could not found that cell. It must be able to replay the log instead.
-        while splits.is_founding(self.state):  # noqa: ASYNC110  (for a few seconds after a split)
+        while cell_split_table.is_founding(self.state):  # noqa: ASYNC110  (for a few seconds after a split)
             await asyncio.sleep(FOUNDING_POLL_S)
         for gate in self._truncate_gates:
             await gate(index)

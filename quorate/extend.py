@@ -56,7 +56,7 @@ __all__ = [  # noqa: RUF022 (grouped by purpose)
 HELPERS = {
     "quorate.application.attempts.exception_reports": "short_traceback",
     "quorate.application.attempts.log_and_print_capture": "log_event",
-    "quorate.application.computed_keys": "compute_keys=computed",
+    "quorate.application.computed_limit_keys": "compute_keys=computed",
     "quorate.application.durable.interruptible_thread_call": "ThreadCall",
     "quorate.application.durable.step_store_interface": "StepRecords",
     "quorate.application.find_scheduler_in_app": "FrameworkScheduler",
@@ -97,7 +97,7 @@ HELPERS = {
 if TYPE_CHECKING:
     from .application.attempts.exception_reports import short_traceback
     from .application.attempts.log_and_print_capture import log_event
-    from .application.computed_keys import computed as compute_keys
+    from .application.computed_limit_keys import computed as compute_keys
     from .application.durable.interruptible_thread_call import ThreadCall
     from .application.durable.step_store_interface import StepRecords
     from .application.find_scheduler_in_app import FrameworkScheduler

@@ -33,7 +33,7 @@ from cluster.consensus.public_types import RoleCallback
 from cluster.machine.commands import Command, decode_batch
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
-from quorate.testing.single_node import SingleNode
+from quorate.testing.node_without_raft import SingleNode
 
 NOW_MS = 1_795_000_000_000  # 2026-11-18T11:06:40Z
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster import scratch_files, step_result_spilling
-from cluster.actors.step_backpressure import StepCapacity
+from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
@@ -234,7 +234,7 @@ async def test_the_machine_reads_a_long_reason_for_a_cancellation_back(tmp_path:
 async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.actors.step_backpressure.PERMITS_MAX", 0)
+    monkeypatch.setattr("cluster.actors.durable_step_backpressure.PERMITS_MAX", 0)
     replicas = Replicas(tmp_path)
     state = replicas.state
     replicas.save(21_000)
@@ -250,13 +250,13 @@ async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
 async def test_turns_pass_on_and_end_before_the_limits_of_the_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.actors.step_backpressure.PERMITS_MAX", 1)
+    monkeypatch.setattr("cluster.actors.durable_step_backpressure.PERMITS_MAX", 1)
     replicas = Replicas(tmp_path)
     replicas.save(21_000)
     room = StepCapacity(lambda: replicas.state, Settings(step_results_max_mb=1))
     assert room.pause_seconds(2, takes_permit=False) > 0
     assert (room.pause_seconds(1), room.pause_seconds(2) > 0) == (0, True)
-    monkeypatch.setattr("cluster.actors.step_backpressure.PERMIT_IDLE_MS", 0)
+    monkeypatch.setattr("cluster.actors.durable_step_backpressure.PERMIT_IDLE_MS", 0)
     assert room.pause_seconds(2) == 0
     for limit in ("BYTES_MAX", "LARGE_BYTES_MAX"):
         with monkeypatch.context() as patch:

@@ -145,7 +145,7 @@ def test_files_of_tests_have_names_of_their_own() -> None:
 
 # Every guard of consensus and every known defect of its library has its tests.
 
-GUARDS = ROOT / "cluster" / "consensus" / "safety_guards.py"
+GUARDS = ROOT / "cluster" / "consensus" / "pysyncobj_safety_guards.py"
 
 
 def guard_names(source: str) -> list[str]:

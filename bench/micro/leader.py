@@ -27,7 +27,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.limits.table import SetLimit, rate_of
 from cluster.raft_state import RaftState
-from quorate.testing.single_node import SoleConsensus
+from quorate.testing.node_without_raft import SoleConsensus
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Jobs
 

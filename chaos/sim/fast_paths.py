@@ -30,7 +30,13 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.storage import attempt_start, blocks, bulk_fast_paths, operations, slices
+from cluster.machine.jobs.storage import (
+    attempt_start,
+    blocks,
+    bulk_fast_paths,
+    create_delay_discard,
+    slices,
+)
 from cluster.machine.jobs.storage.snapshot_columns import job_columns
 from cluster.machine.jobs.storage.table import single_jobs
 from cluster.machine.state import State
@@ -45,7 +51,7 @@ Probe = tuple[object, str, Callable[[Any], object]]
 # The fast paths of docs/understand/architecture.md, each with a probe for each of its cases.
 PATHS: dict[str, dict[str, Probe]] = {
     "blocks and slices": {
-        "blocks": (operations, "create", lambda made: len(single_jobs(made)) < len(made)),
+        "blocks": (create_delay_discard, "create", lambda made: len(single_jobs(made)) < len(made)),
         "slices": (blocks.Block, "start_together", bool),
     },
     "bulk operations": {

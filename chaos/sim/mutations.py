@@ -8,7 +8,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 
 from chaos.sim.raft.world import ANY, Shape, run_seed
-from cluster.consensus.safety_guards import GUARDS
+from cluster.consensus.pysyncobj_safety_guards import GUARDS
 
 SECONDS = 12.0
 TAILLESS = (("trailing_entries", 0), ("segment_bytes", 1_000), ("snapshot_chunk_bytes", 100))

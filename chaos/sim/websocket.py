@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from cluster.api.workers import stream
+from cluster.api.workers import stream_websocket
 from quorate.testing.simulation.network import Line
 from quorate.wire.frames import SUBPROTOCOL, from_node
 
@@ -47,7 +47,7 @@ class Connection(asyncio.Protocol):
     def leads_to(self, sink: object) -> bool:
         """Returns whether the registry's sink is the other end of this connection."""
         return (
-            isinstance(sink, stream.WorkerConnection)
+            isinstance(sink, stream_websocket.WorkerConnection)
             and sink._send_queue._transport is self.line.other
         )
 

@@ -49,7 +49,7 @@ from chaos.sim.workflows import FlowClient, Flows
 from cluster.actors.alerts import evaluator
 from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.api.workers import stream
+from cluster.api.workers import stream_websocket
 from cluster.machine.effects import Effects
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workflows import advancing as items
@@ -173,16 +173,16 @@ class World(Simulation):
 
     def checking_pushes(self) -> AbstractContextManager[object]:
         """Fails the run if a node sends a worker an attempt that is not assigned to it."""
-        send_jobs = stream.WorkerConnection.send_jobs
+        send_jobs = stream_websocket.WorkerConnection.send_jobs
 
-        def send_checked(sink: stream.WorkerConnection, jobs: Assigned) -> None:
+        def send_checked(sink: stream_websocket.WorkerConnection, jobs: Assigned) -> None:
             for job in jobs.rows():
                 row = sink.services.raft.state.tables.jobs.get(job.job_id)
                 if row is None or (row.attempt, row.worker_id) != (job.attempt, sink.worker_id):
                     self.fail(f"a node pushes {(job.job_id, job.attempt)}: not assigned")
             send_jobs(sink, jobs)
 
-        return patch.object(stream.WorkerConnection, "send_jobs", send_checked)
+        return patch.object(stream_websocket.WorkerConnection, "send_jobs", send_checked)
 
     def observe(self, node: SimNode, effects: Effects, index: int) -> None:
         """A node applied an entry."""

@@ -22,7 +22,7 @@ from cluster.machine.commands import Batch, Command, RaiseLevel, encode_batch
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.settings import Settings
-from quorate.testing.single_node import SingleNode
+from quorate.testing.node_without_raft import SingleNode
 
 READER_CACHE_BYTES = 1 << 20  # small, so that a short run fills it, too
 

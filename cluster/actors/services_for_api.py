@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 
+from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.actors.proposals.quota_reservations import QuotaReservations
-from cluster.actors.step_backpressure import StepCapacity
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.insight.scaling.recommendation_service import Scaling

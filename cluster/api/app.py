@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access import secrets
+from cluster.api.access import secrets_for_jobs
 from cluster.api.access.auth_middleware import GUARD, Guard
 from cluster.api.access.principals import Keyring
 from cluster.api.access.quota_enforcement import SUBMISSIONS, SubmissionQuotas
@@ -38,7 +38,7 @@ from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from cluster.api.http.request_body_decoding import explain_read_only_fields
 from cluster.api.http.response_cache import ResponseCache
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChanges
-from cluster.api.workers import stream
+from cluster.api.workers import stream_websocket
 from cluster.encryption_at_rest import Encryption
 from cluster.policy.load_shedding import QUERY_DELAY_S, QUERY_DELAY_STAGE
 
@@ -66,14 +66,14 @@ def build_app(services: Services) -> web.Application:
     app[SERVICES] = services
     app[GUARD] = guard
     app[INTERRUPTION] = interruption
-    app[stream.CONNECTIONS] = set()
-    app[stream.KEYRING] = keyring
+    app[stream_websocket.CONNECTIONS] = set()
+    app[stream_websocket.KEYRING] = keyring
     app[SUBMISSIONS] = submissions
-    app[secrets.ENCRYPTION] = Encryption.of(services.settings)
+    app[secrets_for_jobs.ENCRYPTION] = Encryption.of(services.settings)
     app.on_response_prepare.append(edge.add_common_headers)
     app[MEMBER_CHANGES] = MemberChanges(services.raft)
     app.on_shutdown.append(app[MEMBER_CHANGES].close)
-    app.on_shutdown.append(stream.close_all)
+    app.on_shutdown.append(stream_websocket.close_all)
     app[HANDLER_STATE] = HandlerState()
     app.on_cleanup.append(app[HANDLER_STATE].close)
     app.cleanup_ctx.append(session_context)

@@ -17,7 +17,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
-from cluster.api.nodes.cluster import ClusterQuery
+from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.insight.forecast.excluded_queues_and_tasks import UnknownNameError
 from cluster.insight.forecast.forked_forecast_runner import (
     ForecastError,

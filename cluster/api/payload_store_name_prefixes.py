@@ -13,7 +13,7 @@ from typing import NamedTuple
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.consensus.members.incarnation import is_incarnation_id
-from cluster.machine.splits import splits
+from cluster.machine.cell_split_table import splits
 
 INCARNATION_DIGITS, TENANT_DIGITS = 10, 6
 

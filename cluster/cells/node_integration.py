@@ -42,9 +42,9 @@ from cluster.cells.split_coordinator import Splitter
 from cluster.machine import cells as tables
 from cluster.machine.base.named_resources import NamedRows
 from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
-from cluster.machine.splits import DropMoved, splits
 from cluster.machine.state import State
 from quorate.wire.cluster import OWN_CELL_HEADER
 

@@ -12,7 +12,7 @@ import msgspec
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import LEADER_HEADER
 from cluster.api.http.tls import peer_context
-from cluster.machine.splits import splits
+from cluster.machine.cell_split_table import splits
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 

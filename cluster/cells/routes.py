@@ -23,7 +23,7 @@ from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.nodes.cluster import ClusterQuery
+from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.api.nodes.health import warnings_of
 from cluster.api.pagination import collect_in_slices
 from cluster.cells.directory_replication import SyncRequest

@@ -36,13 +36,13 @@ from cluster.consensus_settings import api_url
 from cluster.history import History
 from cluster.machine import cells as tables
 from cluster.machine import snapshot
-from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import run_to_end
+from cluster.machine.cell_split_table import CancelSplit, EndSplit, Split, SplitOff, splits
 from cluster.machine.cells import HOME, CellName, PutCell, Urls
 from cluster.machine.command_results import DONE
 from cluster.machine.event_rules import Rule, Rules
 from cluster.machine.incoming_webhooks import Hook, Hooks
-from cluster.machine.splits import CancelSplit, EndSplit, Split, SplitOff, splits
 from cluster.machine.splitting.cross_tenant_references import find_crossings
 from cluster.machine.splitting.reducers import found_cell, ineligible_tenants
 from cluster.raft_state import RaftState

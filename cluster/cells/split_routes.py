@@ -21,10 +21,10 @@ from cluster.cells.split_coordinator import (
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.network.listener import split_address
 from cluster.machine import cells as tables
+from cluster.machine.cell_split_table import BeginSplit, CancelSplit, Split, splits
 from cluster.machine.cells import CELLS_MAX, HOME, CellName, PutCell
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.splits import BeginSplit, CancelSplit, Split, splits
 from cluster.machine.splitting.reducers import ineligible_tenants
 from quorate.wire.cells import SplitRequest, SplitView
 

@@ -6,7 +6,7 @@ sockets, disk and threads, so the same code runs in a deterministic simulation.
 
 The Raft implementation builds on pysyncobj, called "the engine" here. No other package imports it;
 docs/understand/decisions.md explains why it is wrapped so tightly. A code such as A9 in a comment
-refers to a pysyncobj defect that is listed in safety_guards.py.
+refers to a pysyncobj defect that is listed in pysyncobj_safety_guards.py.
 
 Invariants:
 

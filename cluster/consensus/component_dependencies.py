@@ -10,8 +10,8 @@ from .members.current_configuration import MemberTracker
 from .network.mesh import Network
 from .public_types import ConsensusConfig
 from .pysyncobj_adapter import Engine
+from .pysyncobj_safety_guards import Guards
 from .replication.replies_awaiting_fsync import SendQueue
-from .safety_guards import Guards
 
 
 @dataclass(frozen=True)

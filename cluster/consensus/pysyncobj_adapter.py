@@ -20,7 +20,7 @@ from .log.recovery import Entry
 from .members.current_configuration import MemberTracker
 from .public_types import ConsensusConfig, FatalError, Role
 from .pysyncobj_patches import now, uniform
-from .safety_guards import ALL_ON, Guards
+from .pysyncobj_safety_guards import ALL_ON, Guards
 
 _ROLES = {0: Role.FOLLOWER, 1: Role.CANDIDATE, 2: Role.LEADER}
 NEVER_S = 10**9

@@ -45,10 +45,10 @@ from .public_types import (
     TransferError,
 )
 from .pysyncobj_patches import now
+from .pysyncobj_safety_guards import Guards
 from .raft_protocol import Core
 from .replication.leadership_transfer import transfer_leadership, transfer_or_step_down
 from .replication.replicator import call_after_delay
-from .safety_guards import Guards
 from .snapshots.file import SnapshotFile
 from .snapshots.receive_and_install import (
     Installer,

@@ -57,6 +57,7 @@ from .public_types import (
 )
 from .pysyncobj_adapter import Engine, Standing
 from .pysyncobj_patches import now, uniform
+from .pysyncobj_safety_guards import Guards
 from .regions.lease import NO_LEASE
 from .regions.region_coordinator import Regions
 from .replication.applier import COMMAND, Applier
@@ -66,7 +67,6 @@ from .replication.linearizable_reads import Reads
 from .replication.proposals import Proposals
 from .replication.replicator import CommitAnnouncer, Replicator, Work
 from .replication.replies_awaiting_fsync import SendQueue
-from .safety_guards import Guards
 from .snapshots.receive_and_install import Installer, VerifiedSnapshot
 from .snapshots.store import SnapshotStore
 

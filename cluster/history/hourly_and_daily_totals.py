@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.history.chunks import search_skip_hashes
+from cluster.history.chunks import chunk_signatures_for_search
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.chunks.weighted_rows_for_aggregation import GROUPING_FIELDS, Ends, WeightedRows
@@ -421,7 +421,7 @@ class TotalsAggregator:
 def signature_of(chunk: Chunk) -> bytes | None:
     ends = chunk.run_ends(GROUPING_FIELDS)
     status, queue, name, tags = (chunk.value_per_run(ends, each) for each in GROUPING_FIELDS)
-    return search_skip_hashes.of(status, queue, name, tags)
+    return chunk_signatures_for_search.of(status, queue, name, tags)
 
 
 def prune(db: sqlite3.Connection, before_ms: int) -> None:
@@ -579,7 +579,7 @@ def write_totals(
     if not changed.rowcount:
         return
     db.execute("DELETE FROM counted WHERE id <= ?", (last_id,))
-    search_skip_hashes.write(db, signatures)
+    chunk_signatures_for_search.write(db, signatures)
     buckets: dict[tuple[int, int], dict[Key, Total]] = defaultdict(dict)
     for (hour_ms, key), total in sums.items():
         without_due = msgspec.structs.replace(total, due=None)

@@ -13,7 +13,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cluster.history import hourly_and_daily_totals, schedule_runs, step_journals, worker_counts
-from cluster.history.chunks import inverted_index, metadata_search_index, search_skip_hashes
+from cluster.history.chunks import (
+    chunk_signatures_for_search,
+    inverted_index,
+    metadata_search_index,
+)
 from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.transfer import gaps
 
@@ -248,8 +252,8 @@ def _migrate(db: sqlite3.Connection, migrations: list[str]) -> None:
     """Applies the migrations and creates missing tables in one transaction."""
     db.executescript(
         f"BEGIN IMMEDIATE; {';'.join([*migrations, ''])} {SCHEMA} {gaps.SCHEMA} "
-        f"{schedule_runs.SCHEMA}{hourly_and_daily_totals.SCHEMA} {search_skip_hashes.SCHEMA} "
-        f"{metadata_search_index.SCHEMA} "
+        f"{schedule_runs.SCHEMA}{hourly_and_daily_totals.SCHEMA} "
+        f"{chunk_signatures_for_search.SCHEMA} {metadata_search_index.SCHEMA} "
         f"{step_journals.SCHEMA}{worker_counts.SCHEMA}"
         f"{inverted_index.SCHEMA}"
         f"{FIRST_ROW} PRAGMA application_id = {APPLICATION_ID};"

@@ -33,7 +33,11 @@ from typing import Any, NamedTuple, Self
 import msgspec
 
 from cluster.history import hourly_and_daily_totals, schedule_runs, step_journals
-from cluster.history.chunks import inverted_index, metadata_search_index, search_skip_hashes
+from cluster.history.chunks import (
+    chunk_signatures_for_search,
+    inverted_index,
+    metadata_search_index,
+)
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import (
     BAND_BITS,
@@ -449,7 +453,7 @@ def _latest(chunks: Sequence[Chunk], job_id: int) -> tuple[Chunk, int] | None:
 
 def _condition(query: Query) -> tuple[str, list[Any]]:
     """Returns a SQL condition, with its arguments, for chunks that may have matching rows."""
-    signature_terms = search_skip_hashes.required_hashes(query)
+    signature_terms = chunk_signatures_for_search.required_hashes(query)
     labels, arguments = ["1"], list[Any]()
     if query.status is not None:
         labels.append("statuses & ? != 0")

@@ -21,7 +21,7 @@ from cluster.machine.base.dict_with_sorted_index import PaginatedDict, Search, n
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
 from cluster.machine.command_results import DONE, Locked, Rejected, Result
 from cluster.schedule_timing_types import Count, Ms, key_bucket
 from quorate.wire.locks import PLACES_MAX

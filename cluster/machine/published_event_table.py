@@ -16,7 +16,7 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.named_resources import forget_named
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
 from cluster.machine.command_results import Rejected
 from cluster.schedule_timing_types import Count, Id, Ms
 

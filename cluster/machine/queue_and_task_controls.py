@@ -22,7 +22,7 @@ from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_5
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, prefix_owner, table_full_message
+from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
 

@@ -33,7 +33,7 @@ MODULES = (
     "event_rules",
     "schedules.resource_type",
     "limits.rate_limiters",
-    "splits",
+    "cell_split_table",
     "templates",
     "undo.resource_type",
     "workers.table",

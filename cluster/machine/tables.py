@@ -29,6 +29,7 @@ from cluster.machine.audit.trail import Audit, AuditShares
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.reducer_registry import AnyTable, counted
 from cluster.machine.calendars import Calendars
+from cluster.machine.cell_split_table import Splits
 from cluster.machine.checkins import Checkins
 from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.questions import Questions
@@ -55,13 +56,12 @@ from cluster.machine.mailboxes.table import Mailboxes
 from cluster.machine.published_event_table import Events
 from cluster.machine.queue_and_task_controls import Controls
 from cluster.machine.resource_types import RESOURCE_TYPES
-from cluster.machine.schedules.run_option_and_workflow_tables import (
+from cluster.machine.schedules.runs_by_occurrence import RunIndex
+from cluster.machine.schedules.side_tables import (
     ScheduleLinkTable,
     ScheduleWorkflowTable,
 )
-from cluster.machine.schedules.runs_by_occurrence import RunIndex
 from cluster.machine.shared_value_types import JobChanges, JobSpec, ScheduleEvent
-from cluster.machine.splits import Splits
 from cluster.machine.undo.log import UndoLog
 from cluster.machine.workers.table import Workers
 from cluster.machine.workflows.table import WorkflowTable
@@ -82,7 +82,7 @@ __all__ = [  # re-exported, so that other modules need not know the storage pack
 T = TypeVar("T", bound=AnyTable)
 
 # This order determines the sections of snapshots and the counts in digests. Other tables follow by
-# level and name, so a new table needs no entry here.
+# level and name, so a new table needs no entry here. Renaming its class must not change the order.
 FIRST_TABLE_CLASSES: tuple[type[AnyTable], ...] = (
     DeadLetters, Workers, Calendars, Controls, Openings, Keys, DependentTable, CallbackTable,
     Limits, RateLimiters, Audit, WorkflowTable, Locks, JobKeys, LockQueues, Tenants, Checkpoints,

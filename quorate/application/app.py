@@ -34,7 +34,7 @@ from ..clients.transport import node_list
 from ..errors import TaskDefinitionError
 from ..wire.schedules import ScheduleView
 from . import declaration_sync
-from .computed_keys import is_computed
+from .computed_limit_keys import is_computed
 from .event_rules import DeclaredRule, ReactionOptions, task_started_by
 from .function_signatures import as_function
 from .lifecycle_hooks import Hooks
@@ -45,7 +45,7 @@ from .option_validation import (
     check_task,
     check_timing,
 )
-from .task_kinds import Kind, kind_of
+from .task_kind_validation import Kind, kind_of
 from .tasks import Task, submit_to_outbox, submit_to_outbox_sync
 from .worker_defaults import WorkerDefaults
 

@@ -13,7 +13,7 @@ from ..clients.job_request_builder import JobRequest, job_request
 from ..clients.resources.workflows import Run, Workflows, WorkflowView
 from ..clients.sync import SyncRun
 from ..errors import TaskDefinitionError
-from .computed_keys import require_fixed
+from .computed_limit_keys import require_fixed
 from .option_validation import require_no_outbox
 from .tasks import Task
 

@@ -12,7 +12,7 @@ from msgspec import UNSET
 from ..clients.job_request_builder import JobRequest, job_request
 from ..errors import TaskDefinitionError
 from ..wire.parsing.app_release_label import ANY
-from .computed_keys import require_fixed
+from .computed_limit_keys import require_fixed
 
 if TYPE_CHECKING:
     from .static_task_types import TaskOptions

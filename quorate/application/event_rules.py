@@ -16,7 +16,7 @@ from ..clients.durations import Duration
 from ..clients.job_request_builder import option_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..wire.event_rules import RuleRequest
-from .computed_keys import is_computed
+from .computed_limit_keys import is_computed
 from .context import Context
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
 from ..wire.parsing.name_validation import is_label
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.schedule_logical_time import SAMPLE_TIME
-from .computed_keys import COMPUTED, named
+from .computed_limit_keys import COMPUTED, named
 from .function_signatures import BATCH_RULE, is_context, parameters_of
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from .context import Context
     from .durable.sync_context import SyncContext
     from .submit_type_overloads import Like
-    from .task_kinds import Kind
+    from .task_kind_validation import Kind
     from .tasks import Task
 
     A = TypeVar("A")

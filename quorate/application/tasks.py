@@ -35,12 +35,12 @@ from ..utils.lazy_annotations import header_of
 from ..wire.parsing.fast_byte_search import any_has
 from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_explicit_null
 from .compensation import Undoable
-from .computed_keys import COMPUTED, computed, is_computed
+from .computed_limit_keys import COMPUTED, computed, is_computed
 from .durable.calls_from_sync_functions import called_directly
 from .durable.sync_context import SyncContext
 from .function_signatures import Signature, read_batch_signature, read_signature
 from .payload_binding import Bind
-from .task_kinds import Kind
+from .task_kind_validation import Kind
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -24,7 +24,7 @@ from ..utils.lazy_annotations import header_of
 from ..wire.template_digest import content_of, digest_of
 from ..wire.template_parameters import PARAM, Parameter
 from ..wire.templates import TemplateContent
-from .computed_keys import is_computed
+from .computed_limit_keys import is_computed
 from .workflow_functions import First, Flow, Pause, Step, Whole
 
 if TYPE_CHECKING:

@@ -37,7 +37,7 @@ from ..errors import PayloadInvalid, TaskDefinitionError
 from ..utils.lazy_annotations import header_of
 from ..wire.parsing.job_fields import TaskOptions
 from .compensation import Undoable
-from .computed_keys import require_fixed
+from .computed_limit_keys import require_fixed
 from .option_validation import check_schedule, check_task, require_no_outbox, with_sample_time
 from .payload_binding import is_ended_job
 

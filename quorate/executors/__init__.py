@@ -17,7 +17,7 @@ from typing import Any
 
 from .. import extend
 from ..application.context import GetContext
-from ..application.task_kinds import Kind
+from ..application.task_kind_validation import Kind
 from ..application.tasks import Task
 from .async_function import AsyncFunction
 from .base import Executor, JobLimits, Sandbox, Tools, read_payload

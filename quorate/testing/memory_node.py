@@ -50,8 +50,8 @@ from cluster.settings import Settings
 
 from ..clients.transport import Response
 from ..wire.frames.from_node import Assignment
+from .node_without_raft import SingleNode
 from .simulation.node import MemoryHistory, RightClock
-from .single_node import SingleNode
 
 T = TypeVar("T")
 HOST = "127.0.0.1"

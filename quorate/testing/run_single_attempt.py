@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..application.context import CURRENT
 from ..application.durable.unawaited_calls import cause_of
-from ..application.task_kinds import ELSEWHERE
+from ..application.task_kind_validation import ELSEWHERE
 from ..errors import PayloadInvalid, RetryLater
 from ..executors import Executor, Tools, executor_of
 from ..executors.async_function import AsyncFunction

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from msgspec.structs import astuple
 
 from ..application.attempts.log_and_print_capture import keep_prints, keep_records
-from ..application.task_kinds import Kind
+from ..application.task_kind_validation import Kind
 from ..clients.client import Client
 from ..clients.connection.credentials import Credentials
 from ..clients.connection.default_retry_duration import RETRY_SECONDS
@@ -44,7 +44,7 @@ from ..utils.stop_signals import listen
 from ..wire.cluster import OWN_CELL_HEADER
 from ..wire.outgoing.allowed_ip_rules import AddressRules
 from ..wire.parsing.app_release_label import RELEASE
-from ..wire.parsing.prices import PRICE
+from ..wire.parsing.worker_price_label import PRICE
 from . import worker_labels
 from .actual_cost_reporting import CostReporter
 from .frame_decoding import Key

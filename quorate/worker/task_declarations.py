@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..application.computed_keys import COMPUTED
+from ..application.computed_limit_keys import COMPUTED
 from ..clients import payloads
 from ..clients.job_request_builder import option_fields
 from ..errors import QuorateError, Unavailable

@@ -10,7 +10,13 @@ from datetime import datetime, time
 
 from ..clients.app_release import own_release, require_release
 from ..wire.parsing.app_release_label import ANY, RELEASE, SAME
-from ..wire.parsing.prices import PREEMPTIBLE, PRICE, REGULAR_PRICE, price_text, require_price
+from ..wire.parsing.worker_price_label import (
+    PREEMPTIBLE,
+    PRICE,
+    REGULAR_PRICE,
+    price_text,
+    require_price,
+)
 
 RESOURCE = "resource."
 AMOUNT_MAX = 2_000_000

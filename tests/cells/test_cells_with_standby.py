@@ -16,7 +16,7 @@ from cluster.cells import split_coordinator
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
 from cluster.consensus.regions import lease
 from cluster.machine import cells as tables
-from cluster.machine.splits import is_founding, splits
+from cluster.machine.cell_split_table import is_founding, splits
 from cluster.node import Node
 from quorate import Client
 from quorate.cli import main

@@ -16,7 +16,7 @@ from cell_rig import Cells, running_cells, until
 from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.snapshots.new_cluster_from_member import SUCCESSOR_FOLDER, adopt_successor
 from cluster.machine import cells as tables
-from cluster.machine.splits import splits
+from cluster.machine.cell_split_table import splits
 from cluster.node import Node
 from cluster.settings import Settings
 

@@ -16,7 +16,7 @@ import msgspec
 from input_node import Node, Reply, Request
 from input_values import REPEATS
 
-from cluster.api.access.sign_on import COOKIE, _Attempt
+from cluster.api.access.single_sign_on_routes import COOKIE, _Attempt
 from cluster.machine.alerts.table import MoveIncident
 from cluster.machine.durable.questions import questions
 

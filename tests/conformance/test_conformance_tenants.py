@@ -21,7 +21,7 @@ from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 from cluster.machine import invariants
 from cluster.machine.access import tenant_deletion, tenants
 from cluster.machine.base.named_resources import NamedRows
-from cluster.machine.base.tenant_table_shares import Usage
+from cluster.machine.base.tenant_row_quotas import Usage
 from cluster.machine.resource_types import RESOURCE_TYPES
 
 TABLES = {

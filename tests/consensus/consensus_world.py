@@ -28,8 +28,8 @@ from cluster.consensus.network.message_format import (
     encode_entries,
 )
 from cluster.consensus.pysyncobj_adapter import Engine
+from cluster.consensus.pysyncobj_safety_guards import Guards
 from cluster.consensus.raft_protocol import Core
-from cluster.consensus.safety_guards import Guards
 from cluster.consensus.snapshots.receive_and_install import Installer, SnapshotReceiver
 from cluster.consensus.snapshots.store import SnapshotStore
 

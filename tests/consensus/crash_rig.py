@@ -21,7 +21,7 @@ from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.consensus.members.data_folder_identity import new_identity
 from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.message_format import SnapshotChunk
-from cluster.consensus.safety_guards import Guards
+from cluster.consensus.pysyncobj_safety_guards import Guards
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
 from cluster.consensus.snapshots.receive_and_install import (
     SnapshotReceiver,

@@ -30,7 +30,7 @@ from cluster.consensus.network.message_format import (
     SnapshotChunk,
 )
 from cluster.consensus.pysyncobj_adapter import SEND_BYTES, engine_settings
-from cluster.consensus.safety_guards import ALL_ON, Guards
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, Guards
 from cluster.consensus.snapshots.file import SnapshotFile, file_name, write_content
 from cluster.consensus.snapshots.forked_child import run_child
 from cluster.consensus.snapshots.receive_and_install import (

@@ -1,8 +1,8 @@
 """The schedules that break the bare library, played against one real core.
 
-The letters are those of cluster/consensus/safety_guards.py. Where it is cheap, a schedule is played
-again with the guard switched off and must go wrong: so the test would notice if the guard were
-lost.
+The letters are those of cluster/consensus/pysyncobj_safety_guards.py. Where it is cheap, a schedule
+is played again with the guard switched off and must go wrong: so the test would notice if the guard
+were lost.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from cluster.consensus.network.message_format import (
     SnapshotReply,
     VoteReply,
 )
-from cluster.consensus.safety_guards import GUARDS, Guards, first_of_term, plan_append
+from cluster.consensus.pysyncobj_safety_guards import GUARDS, Guards, first_of_term, plan_append
 from cluster.consensus.snapshots.file import write_content
 
 MakeWorld = Callable[..., World]

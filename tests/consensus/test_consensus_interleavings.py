@@ -2,7 +2,7 @@
 
 Each is played with its guards on, where nothing may be lost, and with them off, where it must be:
 so the schedule is known to be the right one. The letters are those of
-cluster/consensus/safety_guards.py.
+cluster/consensus/pysyncobj_safety_guards.py.
 """
 
 from __future__ import annotations

@@ -27,10 +27,10 @@ from cluster.consensus.network.message_format import (
     TimeoutNow,
 )
 from cluster.consensus.public_types import ConsensusConfig
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, GUARDS, Guards
 from cluster.consensus.replication.leadership_transfer import choose_target, transfer_leadership
 from cluster.consensus.replication.proposals import Proposals
 from cluster.consensus.replication.replicator import WINDOW_MESSAGES
-from cluster.consensus.safety_guards import ALL_ON, GUARDS, Guards
 from cluster.consensus.snapshots.send import INSTALL_GRACE_S
 from cluster.settings import Settings
 

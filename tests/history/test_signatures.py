@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from history_rig import ended, job
 
-from cluster.history.chunks import search_skip_hashes
+from cluster.history.chunks import chunk_signatures_for_search
 from cluster.history.chunks.merging import Merger
 from cluster.history.hourly_and_daily_totals import DAY_MS
 from cluster.history.record_types import Query
@@ -70,9 +70,9 @@ def test_signatures_go_with_their_chunks(store: Store) -> None:
 
 
 def test_a_chunk_of_too_many_kinds_has_none() -> None:
-    names = [f"task-{n}" for n in range(search_skip_hashes.BYTES_MAX)]
+    names = [f"task-{n}" for n in range(chunk_signatures_for_search.BYTES_MAX)]
     columns = ["completed"] * len(names), ["default"] * len(names), names, [()] * len(names)
-    assert search_skip_hashes.of(*columns) is None
+    assert chunk_signatures_for_search.of(*columns) is None
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from machine_values import (
 )
 from machine_workflow_moves import send_event, workflow
 
-from cluster.machine import cells, feature_level_support, splits
+from cluster.machine import cell_split_table, cells, feature_level_support
 from cluster.machine import commands as c
 from cluster.machine.access import api_keys as access
 from cluster.machine.access.api_keys import Key, Role
@@ -371,11 +371,11 @@ def _cells(state: State, m: Move) -> c.Command:
 def _split(state: State, m: Move) -> c.Command:
     tenants = (("red", "blue")[m.d % 2],)
     return (
-        splits.BeginSplit(("c2", "c3")[m.a % 2], tenants, ("n:1",)),
-        splits.SplitOff(1 + m.a % 2, ("folder",)),
-        splits.CancelSplit(("c2", "c3")[m.a % 2]),
-        splits.EndSplit(1 + m.a % 2),
-        splits.DropMoved(tenants),
+        cell_split_table.BeginSplit(("c2", "c3")[m.a % 2], tenants, ("n:1",)),
+        cell_split_table.SplitOff(1 + m.a % 2, ("folder",)),
+        cell_split_table.CancelSplit(("c2", "c3")[m.a % 2]),
+        cell_split_table.EndSplit(1 + m.a % 2),
+        cell_split_table.DropMoved(tenants),
     )[m.c // 2 % 5]
 
 

@@ -6,7 +6,7 @@ from machine_values import QUEUES, Move, pick
 
 from cluster.machine import commands as c
 from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
-from cluster.machine.jobs.job_changes import version_of
+from cluster.machine.jobs.edit_pending_jobs import version_of
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State

@@ -31,7 +31,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_11
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import Remade, RemakeJobs
 from cluster.machine.jobs.dead_letters import RetryFunctions
-from cluster.machine.jobs.job_changes import version_of
+from cluster.machine.jobs.edit_pending_jobs import version_of
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from machine_replicas import book
 
-from cluster.machine import cells, invariants, snapshot, splits
+from cluster.machine import cell_split_table, cells, invariants, snapshot
 from cluster.machine import commands as c
 from cluster.machine.access import api_keys
 from cluster.machine.access.api_keys import Key
@@ -215,11 +215,11 @@ SAMPLES: list[Command] = [
         (CELL,), (cells.Placement("red", "c2", 2),), (KEY,), ("k2",), (SignOn("ci", "https://i"),)
     ),
     cells.ConfirmDirectory(),
-    splits.BeginSplit("c2", ("blue", "red"), ("a:7001", "b:7001")),
-    splits.SplitOff(1, ("00ff", "11ee")),
-    splits.CancelSplit("c2"),
-    splits.EndSplit(1),
-    splits.DropMoved(("red",)),
+    cell_split_table.BeginSplit("c2", ("blue", "red"), ("a:7001", "b:7001")),
+    cell_split_table.SplitOff(1, ("00ff", "11ee")),
+    cell_split_table.CancelSplit("c2"),
+    cell_split_table.EndSplit(1),
+    cell_split_table.DropMoved(("red",)),
     SetSignOn(
         SignOn("ci", "https://i", "q", "s", "openid", 5, (Grant("sub", "a*", "worker", "red"),))
     ),

@@ -20,11 +20,11 @@ from cluster.machine.apply import apply
 from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
 from cluster.machine.audit.trail import AuditShares, Entry
 from cluster.machine.base.snapshot_record_splitting import RECORD_BYTES_TARGET
+from cluster.machine.cell_split_table import Split, Splits
 from cluster.machine.commands import encode_batch
 from cluster.machine.jobs.storage.snapshot_columns import JobColumns
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.snapshot import FORMAT, SECTIONS
-from cluster.machine.splits import Split, Splits
 from cluster.machine.state import State
 from tests import nightly
 

@@ -15,7 +15,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.attempt_cost import Spent, Use, rate_of
-from quorate.wire.parsing.prices import micros_of, price_text
+from quorate.wire.parsing.worker_price_label import micros_of, price_text
 
 HOUR_MS = 3_600_000
 PRICED = {"price": "0.12/h", "price.regular": "0.3/h", "preemptible": "true"}

@@ -23,11 +23,18 @@ from cluster.machine import commands as c
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.apply import apply
 from cluster.machine.base.yielding_generators import run_to_end
+from cluster.machine.cell_split_table import (
+    BeginSplit,
+    CancelSplit,
+    DropMoved,
+    EndSplit,
+    SplitOff,
+    splits,
+)
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import KINDS, Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.splits import BeginSplit, CancelSplit, DropMoved, EndSplit, SplitOff, splits
 from cluster.machine.splitting.cross_tenant_references import find_crossings
 from cluster.machine.splitting.reducers import found_cell
 from cluster.machine.splitting.tenant_removal import (

@@ -29,7 +29,7 @@ from cluster.api import build_app
 from cluster.api.errors import ProblemError
 from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.api.jobs.lookup_and_listing import find_in_memory, job_response
-from cluster.api.workers.stream import WorkerConnection
+from cluster.api.workers.stream_websocket import WorkerConnection
 from cluster.machine.commands import Batch, ReleaseJobs, encode_batch
 from cluster.machine.jobs import lifecycle
 from cluster.node import Node

@@ -10,8 +10,8 @@ import pytest
 from quorate import Client, Conflict, JobRequest
 from quorate.contrib.drill import cleanup as cleaning
 from quorate.contrib.drill.base import Drill
-from quorate.contrib.drill.criteria import holds
 from quorate.contrib.drill.drill_context import DrillContext, Options
+from quorate.contrib.drill.pass_criteria import holds
 from quorate.contrib.drill.report import ABORTED, FAIL, PASS, Report
 from quorate.contrib.drill.runner import run
 from quorate.contrib.drill.running_drill_marker import TAG, announce, end_all, running_markers

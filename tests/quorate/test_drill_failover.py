@@ -13,12 +13,12 @@ import pytest
 
 from quorate import Client, Unavailable
 from quorate.cli import main
-from quorate.contrib.drill import failover
 from quorate.contrib.drill import kill_and_restart_leader as command
+from quorate.contrib.drill import leader_failover
 from quorate.contrib.drill.background_load import longest_gap
 from quorate.contrib.drill.drill_context import DrillContext, Options
-from quorate.contrib.drill.failover import Failover, check_majority
 from quorate.contrib.drill.kill_and_restart_leader import Command, parse
+from quorate.contrib.drill.leader_failover import Failover, check_majority
 from quorate.contrib.drill.report import Report
 from quorate.contrib.drill.step import DrillError
 from quorate.contrib.drill.worker_attempt_log import Run
@@ -59,7 +59,7 @@ def cluster(tmp_path: Path) -> Cluster:
 @pytest.fixture
 def make(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Make:
     """A drill with these commands, shell scripts that run in the folder of the test."""
-    monkeypatch.setattr(failover, "WATCH_SECONDS", 0.0)
+    monkeypatch.setattr(leader_failover, "WATCH_SECONDS", 0.0)
 
     def made(kill: str, start: str) -> Failover:
         scripts = [("sh", "-c", f"cd {tmp_path}; {script}", "sh") for script in (kill, start)]
@@ -144,8 +144,8 @@ async def test_a_leader_that_does_not_come_back_is_told(
         raise Unavailable(f"{to} is not up")
 
     monkeypatch.setattr(Cluster, "transfer_leadership", refuse)
-    monkeypatch.setattr(failover, "BACK_SECONDS", 0.1)
-    monkeypatch.setattr(failover, "RESTART_SECONDS", 0.1)
+    monkeypatch.setattr(leader_failover, "BACK_SECONDS", 0.1)
+    monkeypatch.setattr(leader_failover, "RESTART_SECONDS", 0.1)
     drill = make("printf n2 > leads", "true")
     await drill.kill()
     assert "n1 is not up" in str(await drill.fail_back())
@@ -161,7 +161,7 @@ async def test_a_node_that_was_taken_for_running_is_started_once_more(
         self.leads.write_text(to)
 
     monkeypatch.setattr(Cluster, "transfer_leadership", to_a_running_one)
-    monkeypatch.setattr(failover, "RESTART_SECONDS", 0.1)
+    monkeypatch.setattr(leader_failover, "RESTART_SECONDS", 0.1)
     drill = make("printf n2 > leads", "test -e asked && touch runs; touch asked")
     await drill.kill()
     await drill.fail_back()
@@ -215,7 +215,7 @@ def test_jobs_that_began_late_are_a_gap_and_those_that_began_again_are_none() ->
         Run("2", 2, "pid 8", 90.0),
         Run("of the baseline", 2, "pid 8", 95.0),
     ]
-    starts = failover.first_starts(runs, ["1", "2"])
+    starts = leader_failover.first_starts(runs, ["1", "2"])
     assert longest_gap(starts, since=2.0, until=max(starts)) == 59.0
 
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from quorate.cli import main
-from quorate.contrib.drill import backup_and_disaster_recovery, criteria
+from quorate.contrib.drill import backup_and_disaster_recovery, pass_criteria
 from quorate.contrib.drill import job_comparison as compare
 from quorate.contrib.drill.background_load import longest_gap
-from quorate.contrib.drill.criteria import Criterion
+from quorate.contrib.drill.pass_criteria import Criterion
 from quorate.contrib.drill.report import (
     ABORTED,
     FAIL,
@@ -115,9 +115,9 @@ def failed(*judged: Criterion) -> list[str]:
 
 def test_counts() -> None:
     before = compare.by_status(JOBS.values())
-    assert failed(criteria.same_counts("a", before, {**before, "skipped": 0})) == []
-    assert failed(criteria.same_counts("a", before, {**before, "pending": 2})) == ["a"]
-    assert failed(criteria.at_least("b", 7, 7), criteria.at_least("c", 7, 6)) == ["c"]
+    assert failed(pass_criteria.same_counts("a", before, {**before, "skipped": 0})) == []
+    assert failed(pass_criteria.same_counts("a", before, {**before, "pending": 2})) == ["a"]
+    assert failed(pass_criteria.at_least("b", 7, 7), pass_criteria.at_least("c", 7, 6)) == ["c"]
 
 
 def counts(live: int, dead: int, **totals: int) -> Counts:
@@ -163,16 +163,16 @@ def test_a_job_that_ended_meanwhile_may_be_in_no_backup() -> None:
 
 def test_success_must_be_above_its_share() -> None:
     statuses = {"completed": 991, "failed": 9}
-    assert criteria.succeeded("s", 1000, statuses, 0.99).passed
-    assert not criteria.succeeded("s", 1000, {"completed": 990, "failed": 10}, 0.99).passed
-    assert not criteria.succeeded("s", 0, {}, 0.99).passed
+    assert pass_criteria.succeeded("s", 1000, statuses, 0.99).passed
+    assert not pass_criteria.succeeded("s", 1000, {"completed": 990, "failed": 10}, 0.99).passed
+    assert not pass_criteria.succeeded("s", 0, {}, 0.99).passed
 
 
 def test_times_and_gaps() -> None:
-    assert criteria.within("RTO", 119.9, 120).passed
-    assert not criteria.within("RTO", 120.0, 120).passed
-    assert criteria.within("RTO", None, 120).found == "did not happen in that time"
-    assert not criteria.within("RTO", None, 120).passed
+    assert pass_criteria.within("RTO", 119.9, 120).passed
+    assert not pass_criteria.within("RTO", 120.0, 120).passed
+    assert pass_criteria.within("RTO", None, 120).found == "did not happen in that time"
+    assert not pass_criteria.within("RTO", None, 120).passed
     assert longest_gap([0, 1, 2, 5, 6], since=2.5, until=6) == 3
     assert longest_gap([0, 1], since=2, until=9) == 8  # it began before the fault was made
     assert longest_gap([], since=2, until=9) == 7
@@ -180,12 +180,12 @@ def test_times_and_gaps() -> None:
 
 def test_lost_jobs() -> None:
     acks = ["1", "2", "3", "4"]
-    assert criteria.nothing_lost("RPO", acks, set(acks)).passed
-    lost = criteria.nothing_lost("RPO", acks, {"1", "2"})
+    assert pass_criteria.nothing_lost("RPO", acks, set(acks)).passed
+    lost = pass_criteria.nothing_lost("RPO", acks, {"1", "2"})
     assert (lost.passed, lost.found) == (False, "2 of 4 missing: 3, 4")
-    assert criteria.no_gaps("holes", acks, {"1", "2"}).passed
-    assert criteria.no_gaps("holes", acks, set()).passed
-    hole = criteria.no_gaps("holes", acks, {"1", "3"})
+    assert pass_criteria.no_gaps("holes", acks, {"1", "2"}).passed
+    assert pass_criteria.no_gaps("holes", acks, set()).passed
+    hole = pass_criteria.no_gaps("holes", acks, {"1", "3"})
     assert (hole.passed, hole.found) == (False, "1 later jobs are there, e.g. 3")
 
 
@@ -196,17 +196,17 @@ def story(*events: tuple[str, int | None]) -> list[dict[str, Any]]:
 def test_a_job_ends_once() -> None:
     good = story(("created", None), ("started", 1), ("lost", 1), ("started", 2), ("completed", 2))
     dead = story(("created", None), ("started", 1), ("failed", 1), ("dead_letter", None))
-    assert criteria.ended_once("ends", {"1": good, "2": dead}).passed
+    assert pass_criteria.ended_once("ends", {"1": good, "2": dead}).passed
     twice = [*good, {"event": "completed", "attempt": 2}]
-    assert "ended 2 times" in criteria.ended_once("ends", {"1": twice}).found
+    assert "ended 2 times" in pass_criteria.ended_once("ends", {"1": twice}).found
     skipped = story(("started", 1), ("started", 3), ("completed", 3))
-    assert "had attempts [1, 3]" in criteria.ended_once("ends", {"1": skipped}).found
-    assert criteria.ended_once("ends", {"1": skipped}, restored=True).passed
+    assert "had attempts [1, 3]" in pass_criteria.ended_once("ends", {"1": skipped}).found
+    assert pass_criteria.ended_once("ends", {"1": skipped}, restored=True).passed
     for attempts in ((1, 3, 5), (2, 1), (1, 1)):  # one leap only, and never back
         more = story(*(("started", attempt) for attempt in attempts), ("completed", None))
-        assert not criteria.ended_once("ends", {"1": more}, restored=True).passed
+        assert not pass_criteria.ended_once("ends", {"1": more}, restored=True).passed
     open_end = story(("created", None), ("started", 1))
-    assert not criteria.ended_once("ends", {"1": open_end}).passed
+    assert not pass_criteria.ended_once("ends", {"1": open_end}).passed
 
 
 def step(outcome: str = "done") -> StepRecord:
@@ -214,7 +214,7 @@ def step(outcome: str = "done") -> StepRecord:
 
 
 def test_only_all_of_it_is_a_pass() -> None:
-    good, bad = criteria.holds("a", 1, 1), criteria.holds("b", 1, 2)
+    good, bad = pass_criteria.holds("a", 1, 1), pass_criteria.holds("b", 1, 2)
     assert verdict([good], [step()]) == PASS
     assert verdict([good, bad], [step()]) == FAIL
     assert verdict([good], [step(), step("failed")]) == FAIL
@@ -236,7 +236,10 @@ def test_a_report_says_it_for_people_and_for_programs(tmp_path: Path) -> None:
         rpo_jobs=2,
         rpo_seconds=1.5,
         steps=[step()],
-        criteria=[criteria.within("RTO", 0.31, 120), criteria.nothing_lost("RPO", ["1"], [])],
+        criteria=[
+            pass_criteria.within("RTO", 0.31, 120),
+            pass_criteria.nothing_lost("RPO", ["1"], []),
+        ],
     )
     text = markdown(report)
     assert "| RTO | less than 2 min | 310 ms | PASS |" in text

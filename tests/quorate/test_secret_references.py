@@ -26,7 +26,7 @@ from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs.ending.outcome_json_for_dependents import escape_for_payload
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
 from quorate.cli.options import UsageError
-from quorate.cli.secret_option import with_secrets
+from quorate.cli.payload_secret_references import with_secrets
 from quorate.contrib.importers.cli.import_runner import with_explicit_references
 from quorate.errors import NotFound, PayloadInvalid, ValidationError
 from quorate.outbox import Relay, table_sql

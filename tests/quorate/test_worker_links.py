@@ -171,7 +171,7 @@ async def test_a_refused_registration_ends_the_worker(
     def refuse(queues: object) -> None:
         raise ProblemError("forbidden", "this key may not serve the queue")
 
-    monkeypatch.setattr("cluster.api.workers.stream.served_queues", refuse)
+    monkeypatch.setattr("cluster.api.workers.stream_websocket.served_queues", refuse)
     with pytest.raises(WorkerRefused, match="this key may not serve the queue"):
         await cluster.start_worker()
 

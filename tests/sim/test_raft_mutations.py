@@ -1,7 +1,7 @@
 """The simulation of consensus misses a guard that is switched off: what never fails checks nothing.
 
-The table of all guards is in cluster/consensus/safety_guards.py; here is one guard for each kind of
-watching, of those that a seed or two are enough for.
+The table of all guards is in cluster/consensus/pysyncobj_safety_guards.py; here is one guard for
+each kind of watching, of those that a seed or two are enough for.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.mutations import SHAPES, hunt
-from cluster.consensus.safety_guards import GUARDS
+from cluster.consensus.pysyncobj_safety_guards import GUARDS
 
 SEEDS_MAX = 15
 SOON = (

@@ -27,9 +27,9 @@ from cluster.cells.node_integration import departed_tenants
 from cluster.machine import cells as tables
 from cluster.machine import invariants
 from cluster.machine.base.yielding_generators import run_to_end
+from cluster.machine.cell_split_table import splits
 from cluster.machine.cells import HOME
 from cluster.machine.effects import Effects
-from cluster.machine.splits import splits
 from cluster.raft_state import RaftState
 from quorate import Client
 from quorate.cli.cluster.cells import run_split

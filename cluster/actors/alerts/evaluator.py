@@ -35,7 +35,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.alerts.table import Alert, Incident, NoteSuccess, escalations, responses
-from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE

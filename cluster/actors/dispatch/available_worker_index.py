@@ -30,7 +30,7 @@ from cluster.actors.workers.session import Session
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.tables import Job
 from cluster.policy.dispatch.hash_ring import Ring
-from quorate.wire.parsing.prices import PREEMPTIBLE
+from quorate.wire.parsing.worker_price_label import PREEMPTIBLE
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -21,7 +21,7 @@ from cluster.policy.dispatch.spot_worker_preference import (
     overtake_window_ms,
     prefers_preemptible,
 )
-from quorate.wire.parsing.prices import PREEMPTIBLE
+from quorate.wire.parsing.worker_price_label import PREEMPTIBLE
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.available_worker_index import Capacity

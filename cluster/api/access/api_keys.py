@@ -26,7 +26,7 @@ from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import collect_in_slices
 from cluster.api.workers.list_and_drain_routes import is_without_key
-from cluster.api.workers.stream import CONNECTIONS
+from cluster.api.workers.stream_websocket import CONNECTIONS
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import AddKey, EndGrace, Key, OpenAccess, RevokeKey, RotateKey

@@ -17,7 +17,7 @@ from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.write_route_helpers import propose, propose_in_parts
-from cluster.api.workers.stream import CONNECTIONS
+from cluster.api.workers.stream_websocket import CONNECTIONS
 from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine import views
 from cluster.machine.access import views as access_views

@@ -15,7 +15,7 @@ from cluster.api.access.role_permissions import READ
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
-from cluster.api.nodes.cluster import ClusterQuery
+from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.projections.time_series import MINUTE_MS, STEP_MS, Point, Ring
 from quorate.wire.base import Time
 

@@ -46,7 +46,7 @@ from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.jobs.write_route_helpers import RequestKey, ids_of, propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine.access import views as access_views
-from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule, rules
 from cluster.machine.published_event_table import Event
 from cluster.machine.workflows.output_conditions import Condition, unmet_conditions

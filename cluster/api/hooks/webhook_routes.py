@@ -19,7 +19,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
-from cluster.api.access.secrets import secret_value
+from cluster.api.access.secrets_for_jobs import secret_value
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import (
     BODY_BYTES_MAX,

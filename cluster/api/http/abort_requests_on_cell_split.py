@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from cluster.api.access.principals import Keyring, credential_in
-from cluster.machine.splits import splits
+from cluster.machine.cell_split_table import splits
 from cluster.raft_state import RaftState
 
 READS = ("GET", "HEAD")

@@ -42,7 +42,7 @@ from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks, unique_key_
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
 from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.machine import views
-from cluster.machine.base.tenant_table_shares import table_full_message
+from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, SubmitJobs
 from cluster.machine.feature_level_support import LEVEL_12

@@ -20,7 +20,7 @@ from msgspec import Raw
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.access.secrets import granted_names
+from cluster.api.access.secrets_for_jobs import granted_names
 from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.durable.step_journal import Record

@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
+from cluster.actors.durable_step_backpressure import ADVICE
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
-from cluster.actors.step_backpressure import ADVICE
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant

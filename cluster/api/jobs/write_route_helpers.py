@@ -39,7 +39,7 @@ from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_10
 from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, numbered_key
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
-from cluster.machine.jobs.storage.operations import ROW_COST, cancel_cost
+from cluster.machine.jobs.storage.bulk_request_costs import ROW_COST, cancel_cost
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
 IDEMPOTENCY_KEY = Header(

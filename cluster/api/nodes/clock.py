@@ -9,7 +9,7 @@ from cluster.api.access.role_permissions import ADMIN, OPEN, READ, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.http.consistency import confirm_leadership
 from cluster.api.job_rendering import time_field
-from cluster.api.nodes.cluster import ClusterQuery
+from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.api.nodes.peer_clock_client import READING_PATH
 from quorate.wire.clock import ClockCorrectionRequest, ClockCorrectionView, ClockView, PeerClockView
 

@@ -7,7 +7,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.no_auth_warning import access_warnings
 from cluster.api.access.principals import PRINCIPAL, UNAUTHENTICATED
 from cluster.api.access.role_permissions import OPEN
-from cluster.api.access.secrets import secret_warnings
+from cluster.api.access.secrets_for_jobs import secret_warnings
 from cluster.api.channels import channel_warnings
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError

@@ -7,7 +7,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.http.consistency import confirm_leadership
-from cluster.api.nodes.cluster import ClusterQuery
+from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.policy.load_shedding import STAGES
 from quorate.wire.load_shedding import OverloadRequest, OverloadView
 

@@ -22,7 +22,7 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field, time_text
-from cluster.api.nodes.cluster import ClusterQuery
+from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, uncounted_ms
 from cluster.machine.access import views
 from cluster.machine.jobs.created_by_tag import HIDDEN_TAG_START

@@ -9,7 +9,7 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
-from cluster.actors.maintenance.raft_log_streaming import LogFeed, LogGoneError
+from cluster.actors.maintenance.log_streaming_for_rehearsals import LogFeed, LogGoneError
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import Call, Query, Routes

@@ -58,7 +58,7 @@ from cluster.machine.schedules.commands import (
     PutPipelineSchedule,
     ScheduledWorkflow,
 )
-from cluster.machine.schedules.run_option_and_workflow_tables import ScheduleOmissionTable
+from cluster.machine.schedules.side_tables import ScheduleOmissionTable
 from cluster.machine.templates import templates
 from cluster.machine.views import ScheduleView
 from quorate.wire import schedules as wire

@@ -12,7 +12,7 @@ from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.machine.schedules.run_option_and_workflow_tables import ScheduleOmissionTable
+from cluster.machine.schedules.side_tables import ScheduleOmissionTable
 from cluster.machine.task_declarations import declarations
 from cluster.machine.templates import templates
 

@@ -51,7 +51,7 @@ from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import read_notes
-from cluster.machine.jobs.job_changes import CurrentDefinition, current_definition, spec_of
+from cluster.machine.jobs.edit_pending_jobs import CurrentDefinition, current_definition, spec_of
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import Template, TemplateVersion

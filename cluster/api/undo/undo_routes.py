@@ -28,7 +28,7 @@ from cluster.api.jobs.write_route_helpers import (
 from cluster.api.undo.begin_undoable_operation import RIGHTS_BY_ACTION, is_visible_to_caller
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.operations import restore_cost
+from cluster.machine.jobs.storage.bulk_request_costs import restore_cost
 from cluster.machine.undo.before_image import BeforeImage, ids_in
 from cluster.machine.undo.deleted_schedules import schedule_of
 from cluster.machine.undo.job_restoration import is_dry_run_reliable, predict_unrestorable

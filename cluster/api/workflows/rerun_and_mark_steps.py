@@ -36,8 +36,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.views import ScheduleView
 from cluster.machine.workflows import rerun_and_mark_steps
 from cluster.machine.workflows.commands import MarkStep, RerunSteps
-from cluster.machine.workflows.compensation import results_tag
 from cluster.machine.workflows.dag_index import Graph
+from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.step_readiness import PAYLOAD_BYTES_MAX
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS_MAX, Workflow
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES

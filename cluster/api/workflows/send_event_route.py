@@ -27,7 +27,7 @@ from cluster.api.jobs.write_route_helpers import (
     request_key,
 )
 from cluster.machine import published_event_table
-from cluster.machine.base.tenant_table_shares import table_full_message
+from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs

@@ -18,7 +18,7 @@ from cluster.consensus.members.current_configuration import MemberTracker
 from cluster.consensus.members.member_list import CONFIG, decode_members
 from cluster.consensus.public_types import ConsensusStartError, FatalError, SpillsToDisk
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.safety_guards import ALL_ON, Guards
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, Guards
 from cluster.scratch_files import Scratch, Spilled
 
 from . import binary_format

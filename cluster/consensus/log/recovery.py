@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cluster.consensus.public_types import ConsensusStartError
-from cluster.consensus.safety_guards import ALL_ON, Guards
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, Guards
 
 from . import binary_format
 from .durable_position_file import COMMIT_MAGIC, read_mark

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cluster.consensus.safety_guards import majority
+from cluster.consensus.pysyncobj_safety_guards import majority
 
 from .incarnation import OTHER_INCARNATION, UNNAMED, are_different_incarnations
 from .member_list import MemberList

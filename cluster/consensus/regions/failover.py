@@ -22,8 +22,8 @@ from cluster.consensus.members.regions_and_generations import (
 from cluster.consensus.network.message_format import FoundNow, Survey, SurveyReply
 from cluster.consensus.public_types import MembershipError
 from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.pysyncobj_safety_guards import majority
 from cluster.consensus.raft_protocol import Core
-from cluster.consensus.safety_guards import majority
 
 POLL_S = 0.02
 SURVEY_TIMEOUT_S = 1.0

@@ -17,8 +17,8 @@ import math
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT
 from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.pysyncobj_safety_guards import majority
 from cluster.consensus.replication.election import Election
-from cluster.consensus.safety_guards import majority
 
 logger = logging.getLogger("quorate.consensus.lease")
 

@@ -19,7 +19,7 @@ from cluster.consensus.log.journal import Journal
 from cluster.consensus.members.member_list import MemberList, after_failover, config_entry
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Founding, generation_of
 from cluster.consensus.network.message_format import FoundingAsk, FoundingVote, FoundNow
-from cluster.consensus.safety_guards import majority
+from cluster.consensus.pysyncobj_safety_guards import majority
 
 logger = logging.getLogger("quorate.consensus.founding")
 

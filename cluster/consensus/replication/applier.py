@@ -15,7 +15,7 @@ from cluster.consensus.members.member_list import CONFIG
 from cluster.consensus.public_types import AppliesInSteps, ReplicatedMachine
 from cluster.consensus.pysyncobj_adapter import Engine
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.safety_guards import Guards
+from cluster.consensus.pysyncobj_safety_guards import Guards
 
 from .proposals import Proposals
 

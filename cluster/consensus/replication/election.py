@@ -24,7 +24,7 @@ from cluster.consensus.network.message_format import (
 )
 from cluster.consensus.public_types import Role
 from cluster.consensus.pysyncobj_patches import now, uniform
-from cluster.consensus.safety_guards import log_is_up_to_date
+from cluster.consensus.pysyncobj_safety_guards import log_is_up_to_date
 
 STALL_RESETS_MAX = 3
 

@@ -28,7 +28,12 @@ from cluster.consensus.network.message_format import (
 )
 from cluster.consensus.public_types import LogDivergedError
 from cluster.consensus.pysyncobj_adapter import Engine
-from cluster.consensus.safety_guards import AppendPlan, Guards, entries_are_valid, plan_append
+from cluster.consensus.pysyncobj_safety_guards import (
+    AppendPlan,
+    Guards,
+    entries_are_valid,
+    plan_append,
+)
 
 from .election import Election
 from .replies_awaiting_fsync import SendQueue

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from cluster.consensus.counters import Counters
 from cluster.consensus.public_types import BUSY, ConsensusConfig, ProposalCallback, ProposalOutcome
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.safety_guards import Guards
+from cluster.consensus.pysyncobj_safety_guards import Guards
 
 logger = logging.getLogger("quorate.consensus.proposals")
 

@@ -12,7 +12,7 @@ from collections import deque
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.network.mesh import Network
 from cluster.consensus.network.message_format import EMPTY, AppendReply, Blob, Message
-from cluster.consensus.safety_guards import Guards
+from cluster.consensus.pysyncobj_safety_guards import Guards
 
 
 class SendQueue:

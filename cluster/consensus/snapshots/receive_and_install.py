@@ -26,8 +26,8 @@ from cluster.consensus.public_types import (
     ReplicatedMachine,
 )
 from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, Guards
 from cluster.consensus.replication.follower_appends import AppendHandler
-from cluster.consensus.safety_guards import ALL_ON, Guards
 
 from .file import SnapshotFile, SnapshotFileError
 from .store import SnapshotStore

@@ -25,7 +25,7 @@ from cluster.consensus.members.member_list import MemberList, initial_members
 from cluster.consensus.members.regions_and_generations import Founding, Layout, generation_of
 from cluster.consensus.network.listener import split_address
 from cluster.consensus.public_types import ConsensusStartError
-from cluster.consensus.safety_guards import ALL_ON
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON
 
 from .file import write_content
 from .store import TEMPORARY, SnapshotStore

@@ -5,7 +5,7 @@ jobs from one band (a range of 4096 ids). Chunks are immutable, and their ids ar
 inside the caller's transaction. `Merger` replaces small chunks of one band with a larger one.
 `WeightedRows` presents chunks for aggregation.
 
-Three indexes let a search skip chunks: signatures (`search_skip_hashes`), an inverted index over
-the signatures, and a hash index of descriptions and metadata. Invariant: an index may report false
-positives, but never excludes a chunk that matches.
+Three indexes let a search skip chunks: signatures (`chunk_signatures_for_search`), an inverted
+index over the signatures, and a hash index of descriptions and metadata. Invariant: an index may
+report false positives, but never excludes a chunk that matches.
 """

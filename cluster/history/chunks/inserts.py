@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Mapping
 
 from cluster.history import schedule_runs
-from cluster.history.chunks import chunk_codec, metadata_search_index, search_skip_hashes
+from cluster.history.chunks import chunk_codec, chunk_signatures_for_search, metadata_search_index
 from cluster.history.chunks.chunk_codec import FIELDS, Chunk, Values
 from cluster.history.chunks.column_encodings import Column
 from cluster.history.chunks.weighted_rows_for_aggregation import AGGREGATED_FIELDS, RARE_FIELDS
@@ -72,11 +72,11 @@ class ChunkInserter:
         self._db.execute("INSERT INTO counted VALUES (?)", (self._last_chunk_id,))
         count = len(values["job_id"])
         columns = (values[name] for name in ("status", "queue", "name", "tags"))
-        signature = search_skip_hashes.of(
+        signature = chunk_signatures_for_search.of(
             *(each if len(each) == count else [*each] * count for each in columns)
         )
         if signature is not None:
-            search_skip_hashes.write(self._db, [(self._last_chunk_id, signature)])
+            chunk_signatures_for_search.write(self._db, [(self._last_chunk_id, signature)])
 
     def reinsert(self, values: Values, format_code: int, blob: bytes, *, is_counted: bool) -> None:
         """Inserts the remaining rows of a chunk that this transaction deleted."""

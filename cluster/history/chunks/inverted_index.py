@@ -19,7 +19,7 @@ from operator import or_
 
 import msgspec
 
-from cluster.history.chunks import search_skip_hashes
+from cluster.history.chunks import chunk_signatures_for_search
 from cluster.history.record_types import Query
 
 BLOCK_BITS = 5  # one block is a bitmap of 32 bands
@@ -73,7 +73,7 @@ def _terms_of(signature: str | None, labels: str | None) -> Iterator[int]:
     if not signature or labels is None:
         yield UNINDEXED
         return
-    digits = 2 * search_skip_hashes.HASH_BYTES
+    digits = 2 * chunk_signatures_for_search.HASH_BYTES
     for offset in range(0, len(signature), digits):
         yield int(signature[offset : offset + digits], 16)
     queues = (label[2:] for label in labels.split("\n") if label.startswith("q="))
@@ -110,7 +110,7 @@ def query_terms(query: Query) -> list[Terms]:
     group."""
     groups: list[Terms] = [
         (int.from_bytes(signature, "big"),)
-        for signature in search_skip_hashes.required_hashes(query)
+        for signature in chunk_signatures_for_search.required_hashes(query)
     ]
     if query.queues is not None:
         tenants = {prefix[: prefix.find(".") + 1] for prefix in query.queues.beginnings}
@@ -122,7 +122,7 @@ def query_terms(query: Query) -> list[Terms]:
 
 def queue_term(queue: str) -> int:
     """Returns the term for a queue, or for a tenant prefix such as `red.`."""
-    return int.from_bytes(search_skip_hashes.hash_term(("", queue, "", "")), "big")
+    return int.from_bytes(chunk_signatures_for_search.hash_term(("", queue, "", "")), "big")
 
 
 def bands(db: sqlite3.Connection, groups: Sequence[Terms], max_band: int) -> Iterator[int]:

@@ -29,7 +29,7 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.job_changes import version_of
+from cluster.machine.jobs.edit_pending_jobs import version_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 

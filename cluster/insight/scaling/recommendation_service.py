@@ -21,7 +21,7 @@ from cluster.insight.scaling.slot_demand import (
     count_waiting,
 )
 from cluster.insight.scaling.worker_pools import LabelledPools, UnlabelledPools, build_pools
-from cluster.machine.time.soon_due_estimate import Kind, count_due_until
+from cluster.machine.time.jobs_due_soon import Kind, count_due_until
 from cluster.machine.workers.job_requirements import RESOURCE_PREFIX
 from cluster.machine.workers.remembered_pools import PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow

@@ -23,7 +23,7 @@ from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_de
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.limits.table import Subject
 from cluster.machine.state import State
-from cluster.machine.time.soon_due_estimate import Kind
+from cluster.machine.time.jobs_due_soon import Kind
 from cluster.machine.workers.remembered_pools import PoolKey
 from cluster.policy.dispatch import Facts, may_start
 

@@ -11,7 +11,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.time.soon_due_estimate import Kind
+from cluster.machine.time.jobs_due_soon import Kind
 from cluster.machine.workers.job_requirements import (
     RESOURCE_PREFIX,
     Wants,

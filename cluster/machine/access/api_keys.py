@@ -16,7 +16,7 @@ from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, table_full_message
+from cluster.machine.base.tenant_row_quotas import Usage, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
 

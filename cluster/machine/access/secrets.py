@@ -14,7 +14,7 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.named_resources import NamedRows, forget_named
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import table_full_message
+from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
 from quorate.wire.parsing.stored_secret_references import BOUND_TASKS_MAX

@@ -17,7 +17,7 @@ from cluster.machine.alerts.table import (
     store_incident,
 )
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.create_cancel_expire import create_group

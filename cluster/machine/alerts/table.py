@@ -16,7 +16,7 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
 from cluster.machine.base.named_resources import Name, NamedRows
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
-from cluster.machine.base.tenant_table_shares import Usage, prefix_owner, table_full_message
+from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.schedule_timing_types import Count, Ms

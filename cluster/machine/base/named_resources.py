@@ -15,7 +15,7 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import DeleteTenantRows, ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, prefix_owner, table_full_message
+from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
 
@@ -30,7 +30,7 @@ Row = TypeVar("Row", bound=Struct)
 
 class NamedRows(Rows[str, Row]):
     """A table sorted by name. It holds `rows_max` rows, and beyond that limit each tenant still has
-    room for `rows_share` rows of its own: see `tenant_table_shares`."""
+    room for `rows_share` rows of its own: see `tenant_row_quotas`."""
 
     rows_max: ClassVar[int]
     rows_share: ClassVar[int] = 500

@@ -21,7 +21,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import ROW_BYTES, Function, Wait

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.step_journal import (
     LARGE_VALUE_BYTES,

@@ -19,7 +19,7 @@ from sortedcontainers import SortedList
 
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.tenant_table_shares import Usage
+from cluster.machine.base.tenant_row_quotas import Usage
 from cluster.machine.durable.table import PastEvent
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.jobs import lifecycle
 

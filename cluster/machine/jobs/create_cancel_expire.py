@@ -12,7 +12,7 @@ from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import cancel_running
-from cluster.machine.jobs.storage import operations
+from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.jobs.storage.submit_commands import MixedGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -46,13 +46,13 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
         tables.jobs.add(row)
         entries.append(row)
     else:
-        entries = operations.create(
+        entries = create_delay_discard.create(
             state, Job(first_id, spec_row, b"", job_state, now_ms, due_ms), group.payloads, effects
         )
     if is_due:
         effects.jobs_ready += entries
     else:
-        operations.delay(state, due_ms, entries)
+        create_delay_discard.delay(state, due_ms, entries)
     if group.expires_at_ms or group.deadline_ms:
         attach_time_limits(state, group.expires_at_ms, group.deadline_ms, entries, ids)
     return ids
@@ -81,7 +81,7 @@ def _create_mixed(state: State, group: MixedGroup, ids: range, effects: Effects)
         for spec_row in spec_rows.values():
             effects.jobs_ready += [job for job in rows if job.spec_row is spec_row]
     else:
-        operations.delay(state, due_ms, rows)
+        create_delay_discard.delay(state, due_ms, rows)
     if group.expires_at_ms or group.deadline_ms:
         attach_time_limits(state, group.expires_at_ms, group.deadline_ms, rows, ids)
     return ids

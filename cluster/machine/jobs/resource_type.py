@@ -150,10 +150,10 @@ RESOURCE_TYPE = ResourceType(
     },
     reducers=(
         "jobs.assign_and_complete",
-        "jobs.job_changes",
+        "jobs.edit_pending_jobs",
         "jobs.ending.failed_attempts",
         "jobs.same_entry_assignment",
-        "jobs.ending.pinned_job_timeout",
+        "jobs.ending.missing_release_timeout",
         "jobs.keys.rate_limit_cost_correction",
         "jobs.keys.attach_limit_keys",
         "jobs.links.dependencies_and_callbacks",

@@ -14,7 +14,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.assign_and_complete import assign_jobs
 from cluster.machine.jobs.links.commands import AssignNext
-from cluster.machine.jobs.storage import operations
+from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.state import State
 
 
@@ -67,7 +67,7 @@ def _assign_to_worker(state: State, worker_id: int, ids: list[int], effects: Eff
 def note_follow_ups(state: State, effects: Effects, ready_from: int) -> None:
     """Record the jobs that became ready because others ended.
     Jobs that were created in bulk are left to the dispatcher."""
-    state.unblocked_jobs += operations.ready_individually(state, effects, ready_from)
+    state.unblocked_jobs += create_delay_discard.ready_individually(state, effects, ready_from)
 
 
 @reduces(AssignNext)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
-from cluster.machine.jobs.job_changes import version_of
+from cluster.machine.jobs.edit_pending_jobs import version_of
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.limits.table import MS_NS

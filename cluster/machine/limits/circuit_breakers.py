@@ -24,7 +24,7 @@ from cluster.machine.access.tenant_task_names import (
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import Usage, table_full_message
+from cluster.machine.base.tenant_row_quotas import Usage, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.limits.table import MS_NS, Limit, Name, Rate, Subject, Value
 from cluster.schedule_timing_types import Count, Ms

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.tenant_table_shares import Usage
+from cluster.machine.base.tenant_row_quotas import Usage
 from cluster.machine.durable.step_journal import COMPLETED, Record
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import (

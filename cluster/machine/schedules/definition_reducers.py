@@ -18,7 +18,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_6
-from cluster.machine.schedules import run_option_and_workflow_tables as links
+from cluster.machine.schedules import side_tables as links
 from cluster.machine.schedules.commands import (
     NoteOmissions,
     PutOpenSchedule,
@@ -38,7 +38,7 @@ from cluster.machine.schedules.launching import (
 )
 from cluster.machine.schedules.overlap import offer_manual
 from cluster.machine.schedules.recent_history import record_event, record_missed
-from cluster.machine.schedules.run_option_and_workflow_tables import ScheduleOmissionTable
+from cluster.machine.schedules.side_tables import ScheduleOmissionTable
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.undo.deleted_schedules import record_deleted_schedule

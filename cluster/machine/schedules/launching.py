@@ -8,8 +8,8 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_run, extra_of
 from cluster.machine.schedules.recent_history import record_event
-from cluster.machine.schedules.run_option_and_workflow_tables import attach_links
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
+from cluster.machine.schedules.side_tables import attach_links
 from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ScheduleRow

@@ -30,12 +30,12 @@ from cluster.machine.schedules.commands import (
     TriggerDatedSchedule,
     TriggerSchedule,
 )
-from cluster.machine.schedules.run_option_and_workflow_tables import (
+from cluster.machine.schedules.runs_by_occurrence import RunIndex
+from cluster.machine.schedules.side_tables import (
     ScheduleLinkTable,
     ScheduleOmissionTable,
     ScheduleWorkflowTable,
 )
-from cluster.machine.schedules.runs_by_occurrence import RunIndex
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from cluster.machine.base.reducer_registry import Rows
-from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -2,5 +2,5 @@
 
 Both sides start from the same state. `cross_tenant_references` makes sure that nothing live
 connects them, and `tenant_removal` then deletes the other side on each. `reducers` applies the
-commands of `machine.splits`.
+commands of `machine.cell_split_table`.
 """

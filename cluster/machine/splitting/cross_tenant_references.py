@@ -12,7 +12,7 @@ from itertools import chain
 
 import msgspec
 
-from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.durable.questions import Questions
 from cluster.machine.event_rules import Rules

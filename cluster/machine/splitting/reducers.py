@@ -13,9 +13,7 @@ from msgspec.structs import replace
 from cluster.machine import cells
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Steps, run_to_end
-from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.machine.effects import Effects, new_effects
-from cluster.machine.splits import (
+from cluster.machine.cell_split_table import (
     BeginSplit,
     CancelSplit,
     DropMoved,
@@ -24,6 +22,8 @@ from cluster.machine.splits import (
     SplitOff,
     splits,
 )
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.effects import Effects, new_effects
 from cluster.machine.state import State
 
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from cluster.machine.access.secrets import SecretBindings, Secrets
 from cluster.machine.alerts.table import escalations, responses
-from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.checkins import Checkins
 from cluster.machine.commands import DeleteSchedule
@@ -29,7 +29,7 @@ from cluster.machine.incoming_webhooks import Hooks
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.has_side_table_entries import have_side_data
 from cluster.machine.jobs.keys.outbox_deduplication import Relays
-from cluster.machine.jobs.storage import operations
+from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.schedules.definition_reducers import delete_schedule
@@ -129,7 +129,7 @@ class Removal:
         queues = {name for name in tables.queues if self._is_removed(name)}
         for entry in [each for each in tables.jobs.entries() if each.spec_row.spec.queue in queues]:
             state.totals.skipped += entry.live
-            ids = operations.discard(state, entry)
+            ids = create_delay_discard.discard(state, entry)
             for job_id in ids if have_side_data(tables, ids) else ():
                 self._drop_side_data(job_id)
                 yield
@@ -137,7 +137,7 @@ class Removal:
         for row in [*tables.stopping.by_job.values()]:
             if row.letter.job.spec_row.spec.queue in queues:
                 tables.stopping.drop(row)
-                operations.release(state, row.letter.job, lifecycle.RUNNING)
+                create_delay_discard.release(state, row.letter.job, lifecycle.RUNNING)
                 self._drop_side_data(row.letter.job.id)
             yield
         for queue in [name for name in tables.dead.by_queue if self._is_removed(name)]:

@@ -26,7 +26,7 @@ from cluster.machine.commands import SetTimeBack
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
-from cluster.machine.jobs.storage import operations
+from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.schedules.launching import EXHAUSTED
 from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shift_outcomes
 from cluster.machine.schedules.run_outcome_tracking import nominal_of
@@ -215,7 +215,7 @@ class TimerWheelBuilder:
                 backfill.timer = self._timers.add(backfill.next_ms, BACKFILL, [row.id])
 
     def arm(self) -> None:
-        operations.rearm(self._state)
+        create_delay_discard.rearm(self._state)
         for (kind, due_ms), jobs in self._by_time.items():
             timer = self._timers.add(due_ms, kind, [job.id for job in jobs])
             for job in jobs:

@@ -22,7 +22,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
     make_due_now,
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import forget_keys
-from cluster.machine.jobs.storage.operations import DUE_HANDLERS
+from cluster.machine.jobs.storage.create_delay_discard import DUE_HANDLERS
 from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import table as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX

@@ -11,12 +11,12 @@ from msgspec.structs import astuple
 from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import Omissions, ScheduledWorkflow
 from cluster.machine.schedules.recent_history import record_event
-from cluster.machine.schedules.run_option_and_workflow_tables import (
+from cluster.machine.schedules.run_outcome_tracking import catch_up_after_deletion
+from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns
+from cluster.machine.schedules.side_tables import (
     ScheduleLinks,
     ScheduleOmissionTable,
 )
-from cluster.machine.schedules.run_outcome_tracking import catch_up_after_deletion
-from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns
 from cluster.machine.schedules.snapshot_format import ScheduleEntry, schedule_entry, schedule_row
 from cluster.machine.time.replicated_timers import BACKFILL, SCHEDULE
 from cluster.machine.undo.log import UndoLog, UndoPage

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from cluster.machine.audit.trail import Label
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.tenant_table_shares import Usage
+from cluster.machine.base.tenant_row_quotas import Usage
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import letter_weight
 from cluster.machine.undo.before_image import (

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from quorate.wire.parsing.prices import PREEMPTIBLE, PRICE, REGULAR_PRICE, micros_of
+from quorate.wire.parsing.worker_price_label import PREEMPTIBLE, PRICE, REGULAR_PRICE, micros_of
 
 PER_MICRO = 1_000_000  # a short job costs less than a millionth of a currency unit
 HOUR_MS = 3_600_000

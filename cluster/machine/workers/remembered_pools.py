@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows
-from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.schedule_timing_types import Ms
 

@@ -41,8 +41,8 @@ from cluster.machine.workflows.compensation import (
     keep_for_undo,
     undo_ended,
     undo_items,
-    with_workflow_tags,
 )
+from cluster.machine.workflows.job_tags import with_workflow_tags
 from cluster.machine.workflows.step_ending import (
     REASON_CHARACTERS_MAX,
     TIMEOUT_REASON,

@@ -11,36 +11,14 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import create_callbacks
 from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.job_tags import with_workflow_tags
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
 
 OUTPUTS_BYTES_MAX = 64 << 20  # outcomes kept for the undo of one map step
 UNDO_BATCH_SIZE = 1_000
-
-
-def with_workflow_tags(spec: JobSpec, flow: Workflow, plan: StepPlan) -> JobSpec:
-    """Return the spec with the tags by which the jobs of a workflow or step can be listed."""
-    workflow_tags = dict.fromkeys(
-        (f"workflow:{flow.id}", tag_of(flow, plan), results_tag(flow, plan))
-    )
-    return replace(spec, tags=(*spec.tags, *workflow_tags))
-
-
-def tag_of(flow: Workflow, plan: StepPlan) -> str:
-    """Return the tag that all jobs of a step carry."""
-    return f"workflow:{flow.id}/{plan.id}"
-
-
-def results_tag(flow: Workflow, plan: StepPlan) -> str:
-    """Return the tag that only the current jobs of a map step carry. After a rerun it is numbered,
-    so that later steps do not read the results of the earlier run as well."""
-    for step_index, count in flow.reruns.items() if plan.is_group else ():
-        if flow.plans[step_index].id == plan.id:
-            return f"{tag_of(flow, plan)}/{count + 1}"
-    return tag_of(flow, plan)
 
 
 def count_end_in_range(state: State, id_ranges: dict[int, tuple[int, int]], job_id: int) -> None:

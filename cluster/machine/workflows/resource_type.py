@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_7, LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_table_shares import table_full_message
+from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.workflows.commands import (

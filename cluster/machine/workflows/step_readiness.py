@@ -17,8 +17,8 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     escape_for_payload,
 )
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
-from cluster.machine.workflows.compensation import results_tag
 from cluster.machine.workflows.dag_index import Graph
+from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.output_conditions import STORED_KEY, UNEVALUABLE_PREFIX
 from cluster.machine.workflows.table import WAITING, Step, Workflow
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep

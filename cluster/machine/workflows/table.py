@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, WatcherIndex
 from cluster.machine.workflows.commands import StepPlan

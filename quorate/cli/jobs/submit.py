@@ -6,7 +6,7 @@ import argparse
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .. import secret_option
+from .. import payload_secret_references
 from ..options import UsageError, command, json_value, option, seconds, with_client
 from ..output import complain, print_done, print_json, wants_json, whole_output
 from .job_options import needs_of, needs_options, notes_of, notes_options
@@ -34,7 +34,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         scope="submit",
         help="the job's payload as JSON, or - to read it from stdin",
     )
-    option(parser, "--secret", scope="submit", action="append", help=secret_option.HELP)
+    option(parser, "--secret", scope="submit", action="append", help=payload_secret_references.HELP)
     option(
         parser,
         "--queue",
@@ -141,7 +141,9 @@ def _request(args: argparse.Namespace) -> JobRequest:
     if args.payload is not None:
         payload = json_value(args.payload)
     if args.secret:
-        payload = secret_option.with_secrets(None if payload is UNSET else payload, args.secret)
+        payload = payload_secret_references.with_secrets(
+            None if payload is UNSET else payload, args.secret
+        )
     priority: Any = args.priority
     if isinstance(priority, str) and priority.isdigit():
         priority = int(priority)

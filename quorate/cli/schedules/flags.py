@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from .. import secret_option
+from .. import payload_secret_references
 from ..options import UsageError, json_value, option
 from .definition_file import read_workflow
 
@@ -103,7 +103,7 @@ _TIMING: tuple[tuple[str, dict[str, Any]], ...] = (
 )
 _JOB: tuple[tuple[str, dict[str, Any]], ...] = (
     ("--payload", {"help": "the jobs' payload as JSON, or - to read it from stdin"}),
-    ("--secret", {"action": "append", "help": secret_option.HELP}),
+    ("--secret", {"action": "append", "help": payload_secret_references.HELP}),
     ("--queue", {"help": "the queue of the jobs (default: the queue named `default`)"}),
     ("--priority", {"help": "the priority: 1 (most urgent) to 10, or critical, high, normal, low"}),
     (
@@ -213,7 +213,7 @@ def _payload(secrets: Sequence[str], text: str) -> Any:
     given."""
     from msgspec import Raw
 
-    value = secret_option.with_secrets(json_value(text), secrets)
+    value = payload_secret_references.with_secrets(json_value(text), secrets)
     return Raw(b"null") if value is None else value
 
 

@@ -10,12 +10,12 @@ from datetime import timedelta
 from pathlib import Path
 
 from ...clients.client import Client
-from . import criteria, submit_and_sample_jobs
 from . import job_comparison as compare
+from . import pass_criteria, submit_and_sample_jobs
 from .background_load import Ack, Load
 from .base import Drill
-from .criteria import Criterion
 from .drill_context import DrillContext
+from .pass_criteria import Criterion
 from .restored_cluster import Region, freeze, newest_backup, offline
 from .step import DrillError, Step
 from .submit_and_sample_jobs import Counts, Jobs
@@ -84,7 +84,7 @@ class RestoreDrill(Drill):
         self.asked_at = time.monotonic()
         history = self.context.options.history
         manifest = await self.client.backups.save(self.backup, history=history)
-        took = criteria.seconds_text(time.monotonic() - self.asked_at)
+        took = pass_criteria.seconds_text(time.monotonic() - self.asked_at)
         size = self.backup.stat().st_size
         return f"log index {manifest['index']}, {manifest['jobs']} jobs, {size} bytes in {took}"
 
@@ -93,7 +93,7 @@ class RestoreDrill(Drill):
         are from a different time, so they are not checked."""
         details = await offline("verify", str(self.backup))
         assert self.counts
-        criterion = criteria.at_least(
+        criterion = pass_criteria.at_least(
             "log index of the file", self.counts.log_index, details["index"]
         )
         self.context.judge(criterion)
@@ -138,7 +138,7 @@ class RestoreDrill(Drill):
         report = self.context.report
         report.rto_seconds = time.monotonic() - self.lost_at
         report.rto_of = "from the loss until a job had run in the restored cluster"
-        self.context.judge(criteria.within("RTO", report.rto_seconds, self.rto_goal))
+        self.context.judge(pass_criteria.within("RTO", report.rto_seconds, self.rto_goal))
         return None
 
     async def compare_restored(self) -> str | None:
@@ -150,12 +150,12 @@ class RestoreDrill(Drill):
             others = compare.without_ended_before_backup(others, self.later, self.restored)
         for name, sample in (("the drill's jobs", drill_jobs), ("random jobs", others)):
             differences = compare.restore_differences(sample, self.later, self.restored)
-            judge(criteria.no_differences(f"{name}, restored", len(sample), differences))
+            judge(pass_criteria.no_differences(f"{name}, restored", len(sample), differences))
         assert self.counts and self.later_counts and self.away_counts
         for criterion in count_criteria(self.counts, self.later_counts, self.away_counts):
             judge(criterion)
         schedule = await self.away.schedules.get(self.context.queue)
-        judge(criteria.holds("the drill's schedule, restored", "drill.quick", schedule.name))
+        judge(pass_criteria.holds("the drill's schedule, restored", "drill.quick", schedule.name))
         return None
 
     async def test_restored(self) -> str | None:
@@ -165,7 +165,7 @@ class RestoreDrill(Drill):
         ids = self.context.test_jobs.ids["running"]
         timelines = await submit_and_sample_jobs.timelines(self.away, ids)
         self.context.judge(
-            criteria.ended_once(
+            pass_criteria.ended_once(
                 "jobs that were running, after the restore", timelines, restored=True
             )
         )
@@ -188,9 +188,9 @@ def count_criteria(before: Counts, later: Counts, restored: Counts) -> list[Crit
     live = restored.unended - before.unaccounted
     dead = restored.buried
     return [
-        criteria.between("live jobs of the cluster, restored", live, live, restored.present),
+        pass_criteria.between("live jobs of the cluster, restored", live, live, restored.present),
         # Dead letters purged between the two readings may or may not be in the backup.
-        criteria.between(
+        pass_criteria.between(
             "dead letters of the cluster, restored",
             dead - later.purged,
             dead - before.purged,
@@ -236,7 +236,7 @@ class BackupDrill(RestoreDrill):
         drill_job_ids = [i for i in self.expected_jobs if i in self.before]
         statuses = await submit_and_sample_jobs.statuses(self.away, drill_job_ids)
         self.context.report.rpo_jobs = len(set(drill_job_ids) - set(statuses))
-        self.context.judge(criteria.nothing_lost("RPO", drill_job_ids, statuses))
+        self.context.judge(pass_criteria.nothing_lost("RPO", drill_job_ids, statuses))
         return None
 
 
@@ -317,13 +317,13 @@ class DisasterRecovery(RestoreDrill):
         statuses = await submit_and_sample_jobs.statuses(
             self.away, [*drill_job_ids, *(ack.job_id for ack in acks)]
         )
-        judge(criteria.nothing_lost("RPO: before the recovery point", drill_job_ids, statuses))
+        judge(pass_criteria.nothing_lost("RPO: before the recovery point", drill_job_ids, statuses))
         in_order = sorted((ack.job_id for ack in acks), key=int)
-        judge(criteria.no_gaps("RPO: no gap among the restored jobs", in_order, statuses))
+        judge(pass_criteria.no_gaps("RPO: no gap among the restored jobs", in_order, statuses))
         lost_ack_times = [ack.at for ack in acks if ack.job_id not in statuses]
         report.rpo_jobs = len(lost_ack_times) + len(set(drill_job_ids) - set(statuses))
         report.rpo_seconds = self.lost_at - min(lost_ack_times) if lost_ack_times else 0.0
-        judge(criteria.within("RPO", report.rpo_seconds, self._rpo_goal()))
+        judge(pass_criteria.within("RPO", report.rpo_seconds, self._rpo_goal()))
         return None
 
     def _rpo_goal(self) -> float:

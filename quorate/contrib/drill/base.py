@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from ...clients.client import Client
 from ...clients.response_types import FINISHED
-from . import criteria, submit_and_sample_jobs
 from . import job_comparison as compare
+from . import pass_criteria, submit_and_sample_jobs
 from .drill_context import SHARE_OF_SUCCESS, DrillContext
 from .step import Step
 from .submit_and_sample_jobs import Counts, Jobs, TestJobs
@@ -72,7 +72,7 @@ class Drill:
                 f"{options.sample} random jobs were to be compared; the cluster had "
                 f"{len(self.others)} that were not the drill's own."
             )
-        text = criteria.counts_text(self.counts.live)
+        text = pass_criteria.counts_text(self.counts.live)
         return f"{text} in the cluster; {len(self.before)} own and {len(self.others)} other jobs"
 
     @property
@@ -86,15 +86,15 @@ class Drill:
         others = await submit_and_sample_jobs.fetch(self.client, self.others)
         before, after = map(compare.by_status, (self.before.values(), drill_jobs.values()))
         judge = self.context.judge
-        judge(criteria.same_counts("counts of the drill's jobs", before, after))
+        judge(pass_criteria.same_counts("counts of the drill's jobs", before, after))
         untouched = {i: job for i, job in self.before.items() if i not in self.touched}
         judge(
-            criteria.no_differences(
+            pass_criteria.no_differences(
                 "the drill's jobs", len(untouched), compare.unchanged(untouched, drill_jobs)
             )
         )
         judge(
-            criteria.no_differences(
+            pass_criteria.no_differences(
                 "random jobs", len(self.others), compare.unexpected_changes(self.others, others)
             )
         )
@@ -114,8 +114,10 @@ class Drill:
         status_counts = await submit_and_sample_jobs.until_status(
             target_client, batch.ids["test"], FINISHED, TEST_JOBS_SECONDS
         )
-        self.context.judge(criteria.succeeded("test jobs", count, status_counts, SHARE_OF_SUCCESS))
-        return f"{count} jobs in {criteria.seconds_text(time.monotonic() - started_at)}"
+        self.context.judge(
+            pass_criteria.succeeded("test jobs", count, status_counts, SHARE_OF_SUCCESS)
+        )
+        return f"{count} jobs in {pass_criteria.seconds_text(time.monotonic() - started_at)}"
 
     async def release_running_jobs(self, client: Client | None = None) -> str | None:
         """Releases the running jobs, and checks that they complete."""
@@ -125,7 +127,7 @@ class Drill:
             client or self.client, ids, FINISHED, 60.0
         )
         self.context.judge(
-            criteria.same_counts(
+            pass_criteria.same_counts(
                 "running jobs, once released", {"completed": len(ids)}, status_counts
             )
         )

@@ -11,7 +11,7 @@ from pathlib import Path
 import aiohttp
 
 from ...clients.client import Client
-from .criteria import Criterion
+from .pass_criteria import Criterion
 from .report import Report
 from .submit_and_sample_jobs import TestJobs
 from .worker_pool import WorkerPool

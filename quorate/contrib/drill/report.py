@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from .criteria import Criterion, seconds_text
+from .pass_criteria import Criterion, seconds_text
 
 PASS, FAIL, ABORTED = "PASS", "FAIL", "ABORTED"
 

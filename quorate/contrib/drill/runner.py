@@ -21,9 +21,9 @@ from ...errors import QuorateError
 from .backup_and_disaster_recovery import BackupDrill, DisasterRecovery
 from .base import Drill
 from .cleanup import clean
-from .criteria import holds
 from .drill_context import DrillContext, Options
-from .failover import Failover
+from .leader_failover import Failover
+from .pass_criteria import holds
 from .report import Report, StepRecord, verdict
 from .running_drill_marker import announce, until_withdrawn
 from .step import Step

@@ -9,11 +9,11 @@ from contextlib import suppress
 from typing import Any
 
 from ...errors import Conflict, QuorateError
-from . import criteria, submit_and_sample_jobs
+from . import pass_criteria, submit_and_sample_jobs
 from .background_load import longest_gap
 from .drill_context import DrillContext
-from .failover import BACK_SECONDS, WATCH_SECONDS, Failover
 from .kill_and_restart_leader import Command
+from .leader_failover import BACK_SECONDS, WATCH_SECONDS, Failover
 from .step import DrillError, Step
 
 RPO_SECONDS = 300.0
@@ -81,7 +81,7 @@ class Switchover(Failover):
             )
         self.primary = regions["primary"]
         self.old_members = [m for m in view["members"] if m["region"] == self.primary]
-        lag = criteria.seconds_text(max(member["lag_seconds"] for member in members))
+        lag = pass_criteria.seconds_text(max(member["lag_seconds"] for member in members))
         return f"{len(members)} members in {self.standby}, at most {lag} behind"
 
     async def switch(self) -> str | None:
@@ -109,7 +109,7 @@ class Switchover(Failover):
                     raise
                 await asyncio.sleep(AGAIN_SECONDS)
         primary = view["regions"]["primary"]
-        self.context.judge(criteria.holds("primary after failback", self.primary, primary))
+        self.context.judge(pass_criteria.holds("primary after failback", self.primary, primary))
         return f"{view['leader_id']} leads"
 
 
@@ -162,7 +162,7 @@ class RegionFailover(Switchover):
         report, judge, acks = self.context.report, self.context.judge, self.load.acks
         report.rto_seconds = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
         report.rto_of = "longest time without an accepted submission"
-        judge(criteria.within("RTO", report.rto_seconds, self.rto_goal))
+        judge(pass_criteria.within("RTO", report.rto_seconds, self.rto_goal))
         statuses = await submit_and_sample_jobs.statuses(self.client, [ack.job_id for ack in acks])
         lost_ack_times = [ack.at for ack in acks if ack.job_id not in statuses]
         surviving_ack_times = [
@@ -178,13 +178,13 @@ class RegionFailover(Switchover):
             else 0.0
         )
         goal = self.context.options.rpo_seconds or RPO_SECONDS
-        judge(criteria.within("RPO", report.rpo_seconds, goal))
-        judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
+        judge(pass_criteria.within("RPO", report.rpo_seconds, goal))
+        judge(pass_criteria.holds("submissions that failed", 0, len(self.load.refused)))
         status_counts = await submit_and_sample_jobs.until_status(
             self.client, [*statuses], ("completed",), BACK_SECONDS
         )
         judge(
-            criteria.same_counts(
+            pass_criteria.same_counts(
                 "surviving jobs of the load", {"completed": len(statuses)}, status_counts
             )
         )

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 
 from ...extend import ChildProcess
-from . import criteria, submit_and_sample_jobs
+from . import pass_criteria, submit_and_sample_jobs
 from .base import Drill
 from .step import DrillError, Step
 from .worker_attempt_log import worker_of
@@ -69,7 +69,7 @@ class WorkerLoss(Drill):
             recovery_seconds,
             "from the kill until all its jobs ran again",
         )
-        self.context.judge(criteria.within("RTO", recovery_seconds, self.rto_goal))
+        self.context.judge(pass_criteria.within("RTO", recovery_seconds, self.rto_goal))
         return f"{len(restart_times)} of {len(self.held)} jobs run again"
 
     def _restart_times(self) -> dict[str, float]:
@@ -87,20 +87,24 @@ class WorkerLoss(Drill):
     async def check_ends(self) -> str | None:
         test_jobs, judge = self.context.test_jobs, self.context.judge
         ids = [i for kind in ("completed", "failed", "running") for i in test_jobs.ids[kind]]
-        judge(criteria.ended_once("ends", await submit_and_sample_jobs.timelines(self.client, ids)))
+        judge(
+            pass_criteria.ended_once(
+                "ends", await submit_and_sample_jobs.timelines(self.client, ids)
+            )
+        )
         jobs = await submit_and_sample_jobs.fetch(self.client, test_jobs.ids["running"])
         attempts = {str(job["attempt"]) for i, job in jobs.items() if i in self.held}
         other_attempts = {str(job["attempt"]) for i, job in jobs.items() if i not in self.held}
-        judge(criteria.holds("attempts of the dead worker's jobs", "2", ", ".join(attempts)))
+        judge(pass_criteria.holds("attempts of the dead worker's jobs", "2", ", ".join(attempts)))
         if other_attempts:
             judge(
-                criteria.holds(
+                pass_criteria.holds(
                     "attempts of the other jobs that ran", "1", ", ".join(other_attempts)
                 )
             )
         statuses = await submit_and_sample_jobs.statuses(self.client, test_jobs.all_ids)
         self.context.report.rpo_jobs = len(set(test_jobs.all_ids) - set(statuses))
-        judge(criteria.nothing_lost("RPO", test_jobs.all_ids, statuses))
+        judge(pass_criteria.nothing_lost("RPO", test_jobs.all_ids, statuses))
         return None
 
     async def replace(self) -> str | None:

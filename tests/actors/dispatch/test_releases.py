@@ -8,7 +8,7 @@ from typing import cast
 from actor_rig import SPEC, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.pinned_job_timeout import ReleaseWatch
+from cluster.actors.dispatch.missing_release_timeout import ReleaseWatch
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet

@@ -8,8 +8,8 @@ from typing import Any, cast
 
 import pytest
 
-from cluster.actors.maintenance import raft_log_streaming
-from cluster.actors.maintenance.raft_log_streaming import LogFeed, LogGoneError
+from cluster.actors.maintenance import log_streaming_for_rehearsals
+from cluster.actors.maintenance.log_streaming_for_rehearsals import LogFeed, LogGoneError
 from cluster.raft_state import RaftState
 from quorate.wire.archived_log_format import MAGIC, LogStreamParser, record, synced
 
@@ -23,7 +23,7 @@ class Raft:
         self.on_entry = self.on_restored = self.listeners.append
         known = [(2, b"two"), (3, b"three")]
         monkeypatch.setattr(
-            raft_log_streaming,
+            log_streaming_for_rehearsals,
             "applied_entries",
             lambda _, after: known[after - 1 :] if after else None,
         )
@@ -55,7 +55,7 @@ async def test_what_is_old_comes_without_digests_and_then_the_new(
 
 
 async def test_who_is_too_slow_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft_log_streaming, "WAITING_BYTES_MAX", 50)
+    monkeypatch.setattr(log_streaming_for_rehearsals, "WAITING_BYTES_MAX", 50)
     raft = Raft(monkeypatch)
     with feed_of(raft, 3) as feed:
         raft.listeners[0](4, 17, bytes(20))

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cluster.api.errors import ProblemError
-from cluster.api.http import chunked_json as pieces
+from cluster.api.http import incremental_json_decoding as pieces
 from cluster.api.jobs.many import batch_body
 from cluster.api.jobs.many.batch_body import decode_batch
 from cluster.machine.base.yielding_generators import run_to_end

@@ -11,7 +11,7 @@ from cluster.machine import snapshot
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import CompleteJobs
 from cluster.machine.invariants import check
-from cluster.machine.time import soon_due_estimate
+from cluster.machine.time import jobs_due_soon
 from quorate.cli.schedules.definition_file import ANSWERED
 
 X = "/v1/schedules/x"
@@ -392,7 +392,5 @@ async def test_an_encrypted_workflow_is_stored_once_and_its_placeholders_are_fil
 async def test_scaling_expects_the_first_steps_and_not_a_job_named_like_the_workflow(api):
     await store(api)
     state = api.node.raft.state
-    expected = soon_due_estimate._estimated_runs(
-        state, "x", state.tables.schedules["x"].next_fire_ms
-    )
+    expected = jobs_due_soon._estimated_runs(state, "x", state.tables.schedules["x"].next_fire_ms)
     assert [(kind[:2], count) for kind, count in expected] == [(("default", "t"), 1)]

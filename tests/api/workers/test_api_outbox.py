@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, cast
 
 from cluster.api.workers import frame_codec
-from cluster.api.workers.stream import SEND_NOW_BYTES_MAX, TICK_SLOTS, FrameQueue
+from cluster.api.workers.stream_websocket import SEND_NOW_BYTES_MAX, TICK_SLOTS, FrameQueue
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 TTL_S = 3.0

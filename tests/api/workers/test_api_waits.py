@@ -8,7 +8,7 @@ import pytest
 from api_fakes import Answer, Api, until
 from test_api_worker_stream import linked
 
-from cluster.api.workers import stream
+from cluster.api.workers import stream_websocket
 from cluster.machine.jobs.lifecycle import RUNNING
 
 OFFER = {"name": "sh", "slots": 9, "queues": ["default"], "tasks": ["t"]}
@@ -143,7 +143,7 @@ async def test_processes_keep_their_slots(api: Api) -> None:
 async def test_a_worker_of_an_older_release_does_not_begin_functions_anew(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stream, "ELSEWHERE_MS", 10)
+    monkeypatch.setattr(stream_websocket, "ELSEWHERE_MS", 10)
     function = await begin(api)
     step = {"job_id": function, "attempt": 1, "number": 1, "kind": "completed", "name": "pay"}
     assert (await api("POST", "/v1/steps", {"moves": [step]})).status == 200

@@ -4,7 +4,7 @@ import pytest
 from api_fakes import serving, until
 from test_api_worker_stream import linked
 
-from cluster.api.workers import result_commits, stream
+from cluster.api.workers import result_commits, stream_websocket
 
 
 async def test_like_jobs_come_under_one_head_and_the_rest_in_rows(api):
@@ -62,7 +62,7 @@ async def test_rows_and_columns_share_a_commit(api, node):
         await link.send("completed", 2, [ids[1]], [1])
         await link.send("done", 3, [[ids[2], 1, b"2", "log"], [77, 1]])
         await link.send("completed", 4, [ids[3]], [1], [b"3"])
-        connection = next(iter(node.app[stream.CONNECTIONS]))
+        connection = next(iter(node.app[stream_websocket.CONNECTIONS]))
         await until(lambda: connection._committer.unacknowledged == 5)
         node.log.release()
         acks = [await link.next() for _ in range(4)]

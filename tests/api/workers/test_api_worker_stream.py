@@ -11,7 +11,7 @@ from aiohttp import WSMsgType
 from api_fakes import serving, until
 
 from cluster.actors.services_for_api import Overloaded
-from cluster.api.workers import result_commits, stream
+from cluster.api.workers import result_commits, stream_websocket
 from cluster.api.workers.frame_codec import REGISTER_BYTES_MAX, BadFrame, decode
 from cluster.consensus import ProposalOutcome
 from quorate.wire.frames import SUBPROTOCOL
@@ -134,7 +134,7 @@ async def test_results_that_arrive_during_a_commit_share_the_next_one(api, node)
         await link.send("done", 2, [[ids[1], 1], [77, 1]])
         await link.send("done", 3, [[ids[2], 1]])
         await link.send("failed", 4, [[ids[3], 1, "E", "m", False]])
-        connection = next(iter(node.app[stream.CONNECTIONS]))
+        connection = next(iter(node.app[stream_websocket.CONNECTIONS]))
         await until(lambda: connection._committer.unacknowledged == 5)
         node.log.release()
         acks = [await link.next() for _ in range(4)]
@@ -210,7 +210,7 @@ async def test_bye_books_what_came_before_and_deregisters(api, node):
         await link.send("bye")
         assert await link.next() == ["ack", 1, []]
         assert await link.next() is None  # closed without `moved`, which would call it back
-    await until(lambda: not node.app[stream.CONNECTIONS])
+    await until(lambda: not node.app[stream_websocket.CONNECTIONS])
     assert (await api.get("/v1/workers"))["items"] == []
     assert (await api.get(f"/v1/jobs/{ids[0]}"))["status"] == "completed"
     returned = await api.get(f"/v1/jobs/{ids[1]}")
@@ -224,7 +224,7 @@ async def test_a_broken_connection_books_what_came_and_starts_the_grace(api, nod
         await link.send("credit", 1)
         await link.next()
         await link.send("done", 1, [[job_id, 1]])
-    await until(lambda: not node.app[stream.CONNECTIONS])
+    await until(lambda: not node.app[stream_websocket.CONNECTIONS])
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] == "completed"
     assert not node.registry.is_connected(1)
     assert (await api.get("/v1/workers/w1"))["status"] == "lost"
@@ -364,14 +364,14 @@ async def test_heartbeats_flow_and_silence_ends_the_link(tmp_path):
                 assert msgspec.msgpack.decode(message.data) == ["heartbeat"]
                 beats += 1
         assert beats >= 1
-        await until(lambda: not api.node.app[stream.CONNECTIONS])
+        await until(lambda: not api.node.app[stream_websocket.CONNECTIONS])
 
 
 async def test_a_worker_that_reads_nothing_is_cut_off(api, node, monkeypatch):
-    monkeypatch.setattr(stream, "BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(stream_websocket, "BYTES_MAX", 1 << 20)
     async with linked(api) as link:
         await link.register()
-        connection = next(iter(node.app[stream.CONNECTIONS]))
+        connection = next(iter(node.app[stream_websocket.CONNECTIONS]))
         await until(lambda: node.registry.is_connected(1))
         for _ in range(20):
             connection._send_queue.put(b"\x91\xa1x" + b"\xc0" * 100_000)
@@ -380,13 +380,13 @@ async def test_a_worker_that_reads_nothing_is_cut_off(api, node, monkeypatch):
 
 
 async def test_too_many_results_stop_the_reading(api, node, monkeypatch):
-    monkeypatch.setattr(stream, "RESULTS_WAITING_MAX", 5)
+    monkeypatch.setattr(stream_websocket, "RESULTS_WAITING_MAX", 5)
     async with linked(api) as link:
         await link.register()
         node.log.held = True
         for seq in range(10):
             await link.send("done", seq, [[1000 + seq, 1], [2000 + seq, 1]])
-        connection = next(iter(node.app[stream.CONNECTIONS]))
+        connection = next(iter(node.app[stream_websocket.CONNECTIONS]))
         await until(lambda: connection._committer.unacknowledged > 5)
         assert connection._committer.unacknowledged < 20
         node.log.release()
@@ -429,10 +429,10 @@ async def test_a_connection_that_is_closed_needs_no_collector(api, node):
             await link.next()
             await link.send("done", 1, [[job_id, 1]])
             assert await link.next() == ["ack", 1, []]
-            (connection,) = node.app[stream.CONNECTIONS]
+            (connection,) = node.app[stream_websocket.CONNECTIONS]
             watched = weakref.ref(connection)
             del connection
-        await until(lambda: not node.app[stream.CONNECTIONS])
+        await until(lambda: not node.app[stream_websocket.CONNECTIONS])
         await until(lambda: watched() is None)
     finally:
         gc.enable()
@@ -441,7 +441,7 @@ async def test_a_connection_that_is_closed_needs_no_collector(api, node):
 async def test_a_stopping_node_sends_its_workers_on(tmp_path):
     async with serving(tmp_path) as api, linked(api) as link:
         await link.register()
-        await stream.close_all(api.node.app)
+        await stream_websocket.close_all(api.node.app)
         assert (await link.next())[0] == "moved"
 
 

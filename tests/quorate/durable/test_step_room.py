@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cluster.actors import step_backpressure as step_room
+from cluster.actors import durable_step_backpressure as step_room
 from cluster.actors.maintenance import dead_letter_pruner
 from cluster.machine.durable import table
 from quorate import Context, JobFailed, Scheduler, Worker

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.errors import ProblemError
-from cluster.api.http.chunked_json import CHUNK_BYTES, read_in_chunks
+from cluster.api.http.incremental_json_decoding import CHUNK_BYTES, read_in_chunks
 from cluster.api.http.request_body_decoding import (
     MSGPACK_TYPES,
     NDJSON_TYPES,

@@ -9,7 +9,7 @@ The modules `blocks`, `slices` and `sharded_id_dict` are private to this package
 
 * `table` to read jobs: `jobs[id]`, or `find` and `entries`, which return a `JobEntry` for one or
   more similar jobs. To change a job, get its row from `State.mutable_job`.
-* `operations` to create, wake and discard jobs, and `attempt_start` to start their attempts.
+* `create_delay_discard` to create, wake and discard jobs, and `attempt_start` to start them.
 * `bulk_fast_paths` only to decorate the plain functions that complete, cancel and restore jobs.
 * `waiting_job_ranges` to queue and take waiting jobs, `listing` to search them, and `snapshot` to
   store them. `snapshot_columns` has the types of the stored records.

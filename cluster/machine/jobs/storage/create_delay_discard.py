@@ -1,5 +1,4 @@
-"""Creates, delays, wakes and discards jobs in whatever form they are stored, and estimates the cost
-of bulk requests."""
+"""Creates, delays, wakes and discards jobs in whatever form they are stored."""
 
 from __future__ import annotations
 
@@ -12,16 +11,13 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage import blocks, slices
 from cluster.machine.jobs.storage.blocks import Block
-from cluster.machine.jobs.storage.bulk_fast_paths import block_runs, cancelled_runs
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.table import JobEntry
 from cluster.machine.time.replicated_timers import BLOCK_DUE, DEADLINE, DUE, EXPIRE
-from cluster.machine.undo.before_image import BeforeImage
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
-ROW_COST = 2  # The cost of changing one job on its own, in the unit of `cancel_cost`.
 WAKE = lifecycle.transitions("due")
 
 
@@ -158,18 +154,3 @@ def release(state: State, job: Job, counted_as: int) -> None:
         tables.drop_run(job.extra.schedule_id, job.id)
     tables.count(job, counted_as, -1)
     tables.release_spec(job.spec_row)
-
-
-def cancel_cost(state: State, job_ids: list[int]) -> int:
-    """Estimate the work of cancelling these jobs. In a block, a job costs 1, or 2 with keys."""
-    if not block_runs(state, job_ids):
-        return ROW_COST * len(job_ids)
-    return len(job_ids) + sum(map(state.tables.job_keys.jobs.__contains__, job_ids))
-
-
-def restore_cost(state: State, jobs: int, cancelled: BeforeImage | None) -> int:
-    """Estimate the work of undoing a page of `jobs` jobs, in the unit of `cancel_cost`. Pass the
-    page's before-image if its jobs were cancelled."""
-    if cancelled is None or not cancelled_runs(state, cancelled):
-        return ROW_COST * jobs
-    return jobs + len(cancelled.needs)

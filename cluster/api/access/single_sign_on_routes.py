@@ -28,7 +28,7 @@ from cluster.api.access.oidc_token_verification import (
 )
 from cluster.api.access.principals import new_key_id, new_secret, prefix_of, signature_of
 from cluster.api.access.role_permissions import ADMIN, OPEN, SEES_PAYLOADS
-from cluster.api.access.secrets import secret_value
+from cluster.api.access.secrets_for_jobs import secret_value
 from cluster.api.access.tenant_name_prefixes import require_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Literal
 
 from ...errors import QuorateError
-from . import criteria, submit_and_sample_jobs
+from . import pass_criteria, submit_and_sample_jobs
 from .background_load import Load, longest_gap
 from .base import Drill
 from .drill_context import DrillContext
@@ -62,7 +62,7 @@ class Failover(Drill):
         await asyncio.sleep(WATCH_SECONDS)
         acks = [ack.at for ack in self.load.acks]
         gap = longest_gap(acks, began, time.monotonic())
-        return f"{len(acks)} accepted, longest gap {criteria.seconds_text(gap)}"
+        return f"{len(acks)} accepted, longest gap {pass_criteria.seconds_text(gap)}"
 
     async def _record_leader(self) -> dict[str, Any]:
         """Records the leader just before the fault, so that the fault hits the current leader."""
@@ -120,7 +120,7 @@ class Failover(Drill):
         gap = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
         report.rto_seconds = gap
         report.rto_of = "longest time without an accepted submission"
-        judge(criteria.within("RTO", gap, goal))
+        judge(pass_criteria.within("RTO", gap, goal))
         ids = [ack.job_id for ack in acks]
         status_counts = await submit_and_sample_jobs.until_status(
             self.client, ids, ("completed",), self.load_timeout_seconds
@@ -128,14 +128,14 @@ class Failover(Drill):
         starts = first_starts(self.context.pool.runs(), ids)
         last_start = max(starts) if len(starts) == len(ids) else time.monotonic()
         gap = longest_gap(starts, self.fault_at, last_start)
-        judge(criteria.within("longest time without a job start", gap, goal))
-        judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
+        judge(pass_criteria.within("longest time without a job start", gap, goal))
+        judge(pass_criteria.holds("submissions that failed", 0, len(self.load.refused)))
         statuses = await submit_and_sample_jobs.statuses(self.client, ids)
         report.rpo_jobs = len(set(ids) - set(statuses))
-        judge(criteria.nothing_lost("RPO", ids, statuses))
-        judge(criteria.same_counts("jobs of the load", {"completed": len(ids)}, status_counts))
+        judge(pass_criteria.nothing_lost("RPO", ids, statuses))
+        judge(pass_criteria.same_counts("jobs of the load", {"completed": len(ids)}, status_counts))
         judge(
-            criteria.ended_once(
+            pass_criteria.ended_once(
                 "ends", await submit_and_sample_jobs.timelines(self.client, statuses)
             )
         )
@@ -159,7 +159,7 @@ class Failover(Drill):
                 current_leader = await self._current_leader("leader")
             if current_leader == leader or time.monotonic() > deadline:
                 break
-        self.context.judge(criteria.holds("leader after failback", leader, current_leader))
+        self.context.judge(pass_criteria.holds("leader after failback", leader, current_leader))
         if start_error is not None:
             raise start_error
         return detail if current_leader == leader else transfer_error
