@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from ..wire.hooks import SENDERS
 from .command_helpers import Shown, ask, done, rows
 from .generated_crud_commands import add_delete, add_list, add_show
-from .options import Commands, option
+from .options import Commands, leaf, option, with_client
 from .triggered_job_options import add_started, started
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "hooks", COLUMNS, "list the hooks, with their refused and ignored deliveries")
     add_show(verbs, "hooks", "show the details of a hook")
-    set_parser = ask(verbs, "set", run_set, "create or replace a hook")
+    set_parser = leaf(verbs, "set", run_set, "create or replace a hook")
     set_parser.add_argument("name")
     set_parser.add_argument(
         "sender",
@@ -69,9 +69,14 @@ def add(verbs: Commands) -> None:
     add_delete(verbs, "hooks", "delete a hook; later deliveries to it are refused")
 
 
-async def run_set(client: Client, args: Namespace) -> Shown:
+def run_set(args: Namespace) -> None:
     """Runs `quorate hooks set`."""
     secret = sys.stdin.readline().strip() if args.secret == "-" else args.secret
+    print_result = with_client(args, lambda client: _set(client, args, secret))
+    print_result(args)
+
+
+async def _set(client: Client, args: Namespace, secret: str) -> Shown:
     view = await client.hooks.set(
         args.name, args.sender, secret, started(args), args.old_secret, args.event or [],
         args.deduplicate_by, args.headers,

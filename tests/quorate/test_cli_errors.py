@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import sys
 from asyncio.subprocess import PIPE
 from collections.abc import Sequence
@@ -130,3 +131,20 @@ def test_who_waits_for_it_lets_it_clean_up(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr("quorate.cli.server_code_subprocess.subprocess.Popen", lambda _: process)
     assert main(["backup", "verify", "x.tar"]) == 130
     assert process.wait.call_count == 2
+
+
+def test_ctrl_c_ends_the_wait_for_a_secret_on_standard_input(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Inside `asyncio.run`, the first Ctrl-C only cancels the task, and the read goes on."""
+
+    def readline() -> str:
+        signal.raise_signal(signal.SIGINT)
+        raise AssertionError("the read was not interrupted")
+
+    monkeypatch.setattr(sys, "stdin", MagicMock(readline=readline))
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        assert main(["hooks", "set", "h", "github", "book", "--secret", "-"]) == 130
+    finally:
+        signal.signal(signal.SIGINT, handler)

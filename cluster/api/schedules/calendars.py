@@ -366,11 +366,11 @@ def _of_exchange(library: Any, exchange: str, years: list[int]) -> Any:
     return library.financial_holidays(exchange, years=years)
 
 
-def _unknown_value_text(what: str, value: str, supported: Iterable[str], example: str) -> str:
+def _unknown_value_text(what: str, value: str, supported: Iterable[str], advice: str) -> str:
     from difflib import get_close_matches
 
     close = get_close_matches(value.upper(), list(supported), n=1)
-    hint = f"did you mean {close[0]}?" if close else f"write {example}"
+    hint = f"did you mean {close[0]}?" if close else advice
     return f"{value!r} is not a known {what}: {hint}"
 
 

@@ -64,7 +64,7 @@ def add(verbs: Commands) -> None:
         "--session",
         type=seconds,
         default=43_200.0,
-        help="how long an API key from `quorate login` is valid (default: 12h)",
+        help="how long an API key from `quorate access login` is valid (default: 12h)",
     )
     sign_on.add_argument("--delete", action="store_true", help="delete the sign-on provider")
 

@@ -189,9 +189,10 @@ async def test_a_second_import_adds_and_edits_survive(api: Api) -> None:
     ("fields", "pointer", "hint"),
     [
         ({"country": "DEE"}, "/country", "DE"),
-        ({"country": "??"}, "/country", "ISO code"),
+        ({"country": "??"}, "/country", ": write an ISO code"),
         ({"country": "DE", "subdivision": "BAY"}, "/subdivision", "BY"),
-        ({"country": "DE", "subdivision": "X9"}, "/subdivision", "DE has"),
+        ({"country": "DE", "subdivision": "X9"}, "/subdivision", ": DE has"),
+        ({"exchange": "??"}, "/exchange", ": write a code"),
         ({"exchange": "NYS"}, "/exchange", "XNYS"),
         ({"exchange": "XNYS", "country": "US"}, "/exchange", "either"),
         ({}, "/country", "DE"),
