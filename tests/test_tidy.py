@@ -82,8 +82,8 @@ STORAGE_ONLY = {
     r"\.(block|slices)\b": "entry.block",
     r"isinstance\(\s*.*,.*\bJob\b": "isinstance(entry, Job)",
     r"(is|is not|==|!=|<=|case) \{?Job\b": "set(map(type, entries)) == {Job}",
-    r"storage\S* import (\([^)]*|.*)\b(Block|Slice|Span|Run)\b": "storage.table import (\n Block",
-    r"waiting_job_ranges\.(Span|Run)\b": "waiting_job_ranges.Span",
+    r"storage\S* import (\([^)]*|.*)\b(Block(Span|Run)?|Slice)\b": "storage.table import (\n Block",
+    r"waiting_job_ranges\.(BlockSpan|BlockRun)\b": "waiting_job_ranges.BlockSpan",
     r"bulk_fast_paths(?!\.\w+\.with_fallback)(\.\w| import| as)": "bulk_fast_paths.cancel.attempt",
 }
 

@@ -242,6 +242,7 @@ class _SingleJobSubmissions:
         return callback.future
 
     def build(self) -> list[Proposal]:
+        """Return the submissions, followed by the commands that assign their jobs."""
         self._close()
         return self._proposals + self._immediate.assign_single_jobs(self._groups)
 

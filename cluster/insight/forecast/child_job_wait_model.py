@@ -366,8 +366,8 @@ class RunPattern(NamedTuple):
 
 
 class TracedJobs:
-    """The jobs that were submitted after a schedule's run began, split into the run's children
-    (`own`) and others (`unlinked_children`). `counts` says which lanes can hold children."""
+    """Statistics of the jobs that were submitted after a schedule's run began. `own` has the run's
+    known children. `unlinked_children` has jobs that may be its children, but do not link to it."""
 
     def __init__(
         self, state: State, trace: RunTrace, may_hold_children: Callable[[Lane], bool]

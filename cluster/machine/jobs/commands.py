@@ -207,8 +207,10 @@ class Remade(Struct, array_like=True, frozen=True, gc=False):
 
 
 class HoldJobs(Struct, array_like=True, frozen=True, gc=False, tag=156):
-    """Delay ready jobs until `until_ms`, because they are about to be redefined. To release them
-    again, send that time as `held_ms`: jobs that still wait for it then get the new `until_ms`."""
+    """Keep ready jobs from starting while they are migrated to another template version.
+
+    `HoldJobs(ids, until_ms=T)` delays them until T. `HoldJobs(ids, until_ms=0, held_ms=T)` releases
+    those that are still delayed until T."""
 
     job_ids: list[int]
     until_ms: Ms

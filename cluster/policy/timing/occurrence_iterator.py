@@ -267,7 +267,7 @@ def _previous_occurrence_ms(
     unbounded = structs.replace(plan, start_ms=0, end_ms=0, jitter_ms=0)
 
     def first_after(after_ms: int) -> Steps[int]:
-        """Return the first occurrence between `after_ms` and `nominal_ms`, or 0."""
+        """Return the first occurrence after `after_ms` and strictly before `nominal_ms`, or 0."""
         yield
         if may_omit(unbounded):
             key, holidays = _key(unbounded, schedule_id), holidays_of(plan, calendars)

@@ -24,7 +24,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyJobs, KeySet, KeyUsage
 from cluster.machine.jobs.storage import blocks
-from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, Span
+from cluster.machine.jobs.storage.waiting_job_ranges import BlockSpan, QueueEntry
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -390,9 +390,9 @@ def test_what_is_moved_of_a_block_with_gaps_leaves_the_rest_countable() -> None:
     node.tell(c.CancelJobs(gone))
     block, lane = node.state.tables.jobs.block_of(first), Lane("default", "mail")
     assert block is not None
-    lane.add(Span(block, range(first, last + 1), 2))
+    lane.add(BlockSpan(block, range(first, last + 1), 2))
     part = lane.move_first(5, last)
-    assert isinstance(part, Span) and part.head() == first
+    assert isinstance(part, BlockSpan) and part.head() == first
     assert lane.head() is not None and len(lane) == 1
     assert [job.id for job in lane.take_any(9)] == [last]
     assert len(lane) == 0

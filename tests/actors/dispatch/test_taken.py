@@ -140,7 +140,7 @@ def test_jobs_without_rows_take_the_same_ways(monkeypatch: pytest.MonkeyPatch) -
 
 def test_parts_of_what_was_taken_are_in_order() -> None:
     rig_ids = [range(1, 9), range(20, 31), range(40, 41)]
-    jobs: Any = TakenJobs([waiting_job_ranges.Run(None, ids) for ids in rig_ids])  # type: ignore[arg-type]
+    jobs: Any = TakenJobs([waiting_job_ranges.BlockRun(None, ids) for ids in rig_ids])  # type: ignore[arg-type]
     every = [job_id for ids in rig_ids for job_id in ids]
     assert len(jobs) == len(every)
     for start in range(len(every) + 1):
@@ -154,7 +154,7 @@ def test_a_block_keeps_what_befell_those_that_were_taken_and_nothing_of_others()
     submit = SubmitJobs([JobGroup(JobSpec("work"), [b"null"] * 40)])
     apply(state, Batch(1, 1_000, [submit]))
     (block,) = state.tables.jobs.blocks.values()
-    taken = waiting_job_ranges.Span(block).take(10, block.end)
+    taken = waiting_job_ranges.BlockSpan(block).take(10, block.end)
     assert isinstance(taken, TakenJobs)
     apply(state, Batch(1, 1_001, [CancelJobs([5, 30])]))
     assert [*block.left] == [5]

@@ -87,7 +87,7 @@ def _start_attempt(state: State, job: Job, worker_id: int, overdue: _OverdueTime
     """Begin the next attempt of a job."""
     job.state = ASSIGN[job.state]
     if job.id < state.first_id_after_restore and job.attempt < state.attempts_from:
-        job.attempt = state.attempts_from
+        job.attempt = state.attempts_from  # Skip the numbers that the old cluster may have used.
     job.attempt += 1
     job.worker_id = worker_id
     state.tables.workers[worker_id].running[job.id] = job.attempt

@@ -37,7 +37,7 @@ from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.running_jobs import CompletionSummary, Runs
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.jobs.storage.snapshot_columns import column_values
-from cluster.machine.jobs.storage.waiting_job_ranges import Run
+from cluster.machine.jobs.storage.waiting_job_ranges import BlockRun
 from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE
 from cluster.machine.undo.before_image import BeforeImage, restored_due_ms
 from cluster.machine.undo.log import PAGE_BYTES, Undo, UndoPage
@@ -256,9 +256,9 @@ def cancel(state: State, command: CancelJobs, effects: Effects) -> list[int] | N
     return [0] * len(job_ids)
 
 
-def block_runs(state: State, job_ids: list[int]) -> list[Run]:
+def block_runs(state: State, job_ids: list[int]) -> list[BlockRun]:
     """Locate these jobs in blocks, by ascending id. Returns [] if any needs individual handling."""
-    tables, found, index = state.tables, list[Run](), 0
+    tables, found, index = state.tables, list[BlockRun](), 0
     ids = job_ids[::-1] if job_ids and job_ids[0] > job_ids[-1] else job_ids
     while index < len(ids):
         block = tables.jobs.block_of(ids[index])
@@ -272,12 +272,12 @@ def block_runs(state: State, job_ids: list[int]) -> list[Run]:
             or tables.dependents.has_any(run)
         ):
             return []
-        found.append(Run(block, run))
+        found.append(BlockRun(block, run))
         index += len(run)
     return found if state.uses_fast_paths and not have_side_data(tables, ids, keys=False) else []
 
 
-def _record_for_undo(state: State, job_ids: list[int], runs: list[Run]) -> bool:
+def _record_for_undo(state: State, job_ids: list[int], runs: list[BlockRun]) -> bool:
     """Record the jobs for undo as `UndoLog.record_live` does. Returns False if they need several
     pages."""
     log = state.tables.undo_log

@@ -1,8 +1,8 @@
 """Lets the ready queues and the dispatcher refer to many waiting jobs without a row for each.
 
 A row per job would cost more than the assignment itself, and is rarely needed. A `QueueEntry`
-stands for jobs that wait in a queue: it is a row or a `Span`. Jobs that the dispatcher has taken
-are a `Sequence[Job]`: a list or `TakenJobs`. Only this package tells these forms apart.
+stands for jobs that wait in a queue: it is a row or a `BlockSpan`. Jobs that the dispatcher has
+taken are a `Sequence[Job]`: a list or `TakenJobs`. Only this package tells these forms apart.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LARGE_BATCH_MIN = (
 )  # In an assignment of this size, short runs stay lazy too.
 
 
-class Span:
+class BlockSpan:
     """A ready queue's entry for the jobs of a block with ids in [`id`, `end`) that the dispatcher
     has not taken yet. `live` counts them, and may include jobs that have left the block."""
 
@@ -89,33 +89,33 @@ class Span:
 
     def take(self, count: int, below: int, *, is_of_many: bool = False) -> Sequence[Job]:
         """Remove up to `count` jobs with ids below `below`."""
-        runs: list[Run] = []
+        runs: list[BlockRun] = []
         block, end, remaining = self.block, min(below, self.end), count
         while remaining and 0 < (first := self.head()) < end:
             until = block.next_removed(first, min(first + remaining, end))
-            runs.append(Run(block, range(first, until)))
+            runs.append(BlockRun(block, range(first, until)))
             remaining -= until - first
             self.id = until
         self.live -= count - remaining
         return taken_of(runs, is_of_many) if block.extra is None else [*TakenJobs(runs)]
 
-    def parts(self, key: Callable[[int], T]) -> Iterator[tuple[T, Span]]:
+    def parts(self, key: Callable[[int], T]) -> Iterator[tuple[T, BlockSpan]]:
         """Split the span into runs of jobs with the same `key`. Yield each value with its run."""
         for value, run in groupby([*self.ids()], key):
             ids = [*run]
-            yield value, Span(self.block, range(ids[0], ids[-1] + 1), len(ids))
+            yield value, BlockSpan(self.block, range(ids[0], ids[-1] + 1), len(ids))
 
 
 # One or more ready jobs in a queue, with ids from `id` up to `end`. Code outside this package may
 # also use `live`, `spec_row`, `state`, `attempt`, `run_at_ms`, `extra`, `ids`, `head`, `count`,
-# `next_ids`, `parts` and `take`, which `Span` describes. An entry whose `head` is 0 is stale. An
-# entry of one job may not record a `take`, so remove it from its queue first.
-QueueEntry = Job | Span
+# `next_ids`, `parts` and `take`, which `BlockSpan` describes. An entry whose `head` is 0 is stale.
+# An entry of one job may not record a `take`, so remove it from its queue first.
+QueueEntry = Job | BlockSpan
 
 
 def to_queue_entry(entry: JobEntry | QueueEntry) -> QueueEntry:
-    """Convert a block to a `Span` for a ready queue. Return any other entry unchanged."""
-    return Span(entry) if isinstance(entry, Block) else entry
+    """Convert a block to a `BlockSpan` for a ready queue. Return any other entry unchanged."""
+    return BlockSpan(entry) if isinstance(entry, Block) else entry
 
 
 def to_queue_entries(entries: Sequence[JobEntry | QueueEntry]) -> tuple[Sequence[QueueEntry], int]:
@@ -145,15 +145,15 @@ def part_of(entry: QueueEntry, start: int, end: int) -> QueueEntry:
     """Return an entry for the ids from `start` up to `end`, which must lie within `entry`."""
     if isinstance(entry, Job):
         return entry
-    return Span(entry.block, range(start, end), entry.block.count(start, end))
+    return BlockSpan(entry.block, range(start, end), entry.block.count(start, end))
 
 
 def split_off(entry: QueueEntry, end: int) -> QueueEntry:
     """Remove and return the jobs below `end`, where `entry.id < end < entry.end`."""
-    assert isinstance(entry, Span)
+    assert isinstance(entry, BlockSpan)
     # It is unknown which jobs are gone, so both parts may overcount. An undercount would make the
     # queue look empty.
-    front = Span(entry.block, range(entry.id, end), min(end - entry.id, entry.live))
+    front = BlockSpan(entry.block, range(entry.id, end), min(end - entry.id, entry.live))
     entry.id, entry.live = end, min(entry.end - end, entry.live)
     return front
 
@@ -190,11 +190,12 @@ def take_front(
 
 
 def all_spans(state: State) -> Iterator[QueueEntry]:
-    """Yield a `Span` for each block, which together cover the waiting jobs that have no row."""
-    return map(Span, state.tables.jobs.blocks.values())
+    """Yield a `BlockSpan` for each block, which together cover the waiting jobs that have no
+    row."""
+    return map(BlockSpan, state.tables.jobs.blocks.values())
 
 
-class Run(NamedTuple):
+class BlockRun(NamedTuple):
     """Consecutive jobs of one block."""
 
     block: Block
@@ -208,7 +209,7 @@ class TakenJobs(Sequence[Job]):
 
     __slots__ = ("_ends", "parts")
 
-    def __init__(self, parts: Sequence[Run]) -> None:
+    def __init__(self, parts: Sequence[BlockRun]) -> None:
         self.parts = parts
         self._ends = [*accumulate([len(part.ids) for part in parts])]
 
@@ -232,13 +233,13 @@ class TakenJobs(Sequence[Job]):
             (job,) = self[int(index) : int(index) + 1]
             return job
         start, stop, _ = index.indices(len(self))
-        runs: list[Run] = []
+        runs: list[BlockRun] = []
         part_index = bisect_right(self._ends, start)
         while start < stop:
             block, ids = self.parts[part_index]
             first = start - self._ends[part_index] + len(ids)
             part_ids = ids[first : first + stop - start]
-            runs.append(Run(block, part_ids))
+            runs.append(BlockRun(block, part_ids))
             start += len(part_ids)
             part_index += 1
         return TakenJobs(runs)
@@ -269,7 +270,7 @@ class TakenJobs(Sequence[Job]):
         return found
 
 
-def taken_of(runs: Sequence[Run], is_large_batch: bool) -> Sequence[Job]:
+def taken_of(runs: Sequence[BlockRun], is_large_batch: bool) -> Sequence[Job]:
     """Return ranges of jobs that the dispatcher has taken as a lazy `TakenJobs`, or as rows if the
     ranges are short. A single short range at the edge of a large batch stays lazy, because rows
     would force the whole batch into rows."""
