@@ -16,7 +16,7 @@ from quorate.wire.parsing.job_fields import Label
 from quorate.wire.snippets import SnippetRequest, SnippetView
 
 routes = Routes("snippets")
-ONE: dict[str, Any] = {"path": "/v1/snippets/{name}", "places": {"name": Label}}
+ONE: dict[str, Any] = {"path": "/v1/snippets/{name}", "path_parameters": {"name": Label}}
 
 
 def _answer(row: Snippet) -> SnippetView:
