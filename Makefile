@@ -68,7 +68,7 @@ IN_TWO_PROCESSES = e2e sdk
 SIDE_BY_SIDE = --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter output-sync,$(.FEATURES)),--output-sync)
 
 test: style  ## make check, and all tests except those of make nightly
-	@echo "Running the checks and the tests. This takes about eleven minutes on two cores."
+	@echo "Running the checks and the tests. This takes 9 to 15 minutes on two cores."
 	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix test-,$(TEST_PARTS)) check
 
 test-%: setup
