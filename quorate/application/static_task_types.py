@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from ..clients.sync import SyncHandle
     from .context import Context
     from .durable.sync_context import SyncContext
-    from .submit_type_overloads import Like
+    from .submit_type_overloads import SubmitCall
     from .task_kind_validation import Kind
     from .tasks import Task
 
@@ -59,11 +59,11 @@ if TYPE_CHECKING:
         ) -> X: ...
         def __call__(self, *args: Any, **kwargs: Any) -> Any: ...  # type: ignore[misc]
         @property
-        def submit(self) -> Like[F_co, Coroutine[Any, Any, Handle[R]]]: ...
+        def submit(self) -> SubmitCall[F_co, Coroutine[Any, Any, Handle[R]]]: ...
         @property
-        def submit_sync(self) -> Like[F_co, SyncHandle[R]]: ...
+        def submit_sync(self) -> SubmitCall[F_co, SyncHandle[R]]: ...
         @property
-        def job(self) -> Like[F_co, JobRequest]: ...
+        def job(self) -> SubmitCall[F_co, JobRequest]: ...
 
     class AwareTask(TypedTask[R, F_co], Generic[R, F_co]):
         """A task whose first parameter is the context. F_co is its signature without the

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
-    from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
+    from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
     from ..clients.durations import Duration as Time
     from ..clients.job_request_builder import Dependencies as Jobs
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     A_contra = TypeVar("A_contra", contravariant=True)
 
     class ArgumentOf(Protocol[F_co]):
-        """The parameter type of the last, catch-all overload of `Like`, which keeps mypy's error
-        short. No value satisfies it, because `__sizeof__` never returns a function."""
+        """The parameter type of the last, catch-all overload of `SubmitCall`, which keeps mypy's
+        error short. No value satisfies it, because `__sizeof__` never returns a function."""
 
         def __sizeof__(self) -> F_co: ...  # type: ignore[override]
 
@@ -45,34 +45,42 @@ if TYPE_CHECKING:
 
         def __call__(self, a: A_contra, /, *, ctx: Context) -> Any: ...
 
-    class Like(Protocol[F_co, G_co]):
+    class SubmitCall(Generic[F_co, G_co]):
         """A callable that takes the arguments of the function F_co plus job options, and returns
-        G_co."""
+        G_co. It must not be a protocol: mypy would compare its overloads with each other, for
+        example in a list of callables, and not finish."""
 
         @overload  # type: ignore[performance-limit]
-        def __call__(self: Like[Callable[P, Any], X], *args: P.args, **kwargs: P.kwargs) -> X: ...
-        @overload
         def __call__(
-            self: Like[Callable[[A], Any], X], payload: A, **options: Unpack[SubmitOptions]
+            self: SubmitCall[Callable[P, Any], X], *args: P.args, **kwargs: P.kwargs
         ) -> X: ...
         @overload
         def __call__(
-            self: Like[Callable[[A, Context], Any], X], payload: A, **options: Unpack[SubmitOptions]
+            self: SubmitCall[Callable[[A], Any], X], payload: A, **options: Unpack[SubmitOptions]
         ) -> X: ...
         @overload
         def __call__(
-            self: Like[Callable[[A, EndedJob], Any], X],
+            self: SubmitCall[Callable[[A, Context], Any], X],
             payload: A,
             **options: Unpack[SubmitOptions],
         ) -> X: ...
         @overload
         def __call__(
-            self: Like[Callable[[], Any], X] | Like[Callable[[Context], Any], X],
+            self: SubmitCall[Callable[[A, EndedJob], Any], X],
+            payload: A,
             **options: Unpack[SubmitOptions],
         ) -> X: ...
         @overload
         def __call__(
-            self: Like[Callable[[A, B, Context], Any], X],
+            self: SubmitCall[Callable[[], Any], X]
+            | SubmitCall[Callable[[Context], Any], X]
+            | SubmitCall[Callable[[EndedJob], Any], X]
+            | SubmitCall[Callable[[EndedJob, Context], Any], X],
+            **options: Unpack[SubmitOptions],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B, Context], Any], X],
             first: A,
             second: B,
             /,
@@ -80,7 +88,15 @@ if TYPE_CHECKING:
         ) -> X: ...
         @overload
         def __call__(
-            self: Like[Callable[[A, B, C, Context], Any], X],
+            self: SubmitCall[Callable[[A, B, EndedJob], Any], X],
+            first: A,
+            second: B,
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B, C, Context], Any], X],
             first: A,
             second: B,
             third: C,
@@ -89,14 +105,18 @@ if TYPE_CHECKING:
         ) -> X: ...
         @overload
         def __call__(
-            self: Like[Callable[[A, B, Context], Any], X], first: A, /, **named: Any
+            self: SubmitCall[Callable[[A, B, Context], Any], X], first: A, /, **named: Any
         ) -> X: ...
         @overload
         def __call__(
-            self: Like[Callable[[A, B, C, Context], Any], X], first: A, /, *rest: Any, **named: Any
+            self: SubmitCall[Callable[[A, B, C, Context], Any], X],
+            first: A,
+            /,
+            *rest: Any,
+            **named: Any,
         ) -> X: ...
         @overload
-        def __call__(self: Like[Named[A], X], first: A, /, *rest: Any, **named: Any) -> X: ...
+        def __call__(self: SubmitCall[Named[A], X], first: A, /, *rest: Any, **named: Any) -> X: ...
         @overload
         def __call__(
             self, payload: Mapping[str, Any], **options: Unpack[SubmitOptions]
@@ -250,10 +270,11 @@ if TYPE_CHECKING:
         @overload
         def __call__(self: Two[A, B, X], a: A, b: B, /, *d: Any, outbox: object, **c: Any) -> X: ...
         @overload
-        def __call__(self: Like[F, X], a: ArgumentOf[F], /, *b: Any, **c: Any) -> X: ...
+        def __call__(self: SubmitCall[F, X], a: ArgumentOf[F], /, *b: Any, **c: Any) -> X: ...
+        def __call__(self, *args: Any, **kwargs: Any) -> Any: ...  # type: ignore[misc]
 
-    One = Like[Callable[Concatenate[A, ...], Any], X]
-    Two = Like[Callable[Concatenate[A, B, ...], Any], X]
+    One = SubmitCall[Callable[Concatenate[A, ...], Any], X]
+    Two = SubmitCall[Callable[Concatenate[A, B, ...], Any], X]
     How = Retry | str | Mapping[str, Any]
     When = datetime | str
     Names = Sequence[str]

@@ -45,6 +45,21 @@ async def refund(order: int, job: EndedJob) -> None: ...
 async def many_parts(a: str, b: int, c: int = 1, d: int = 1) -> None: ...
 @app.task()
 async def nothing() -> None: ...
+@app.task()
+def alert(job: EndedJob) -> None: ...
+@app.task(on_failure=alert)
+def page(job: EndedJob, ctx: Context) -> None: ...
+@app.task(on_failure=page.job(queue="urgent"))
+def notify(team: str, level: int, job: EndedJob) -> None: ...
+
+
+def follow_up_jobs() -> None:
+    nothing.job(on_success=alert.job(), on_failure=notify.job("shop", 1))
+    notify.job("shop", "high")  # type: ignore[arg-type]
+
+
+# If `job` were a protocol, mypy would not finish inferring the type of this list.
+callables = [lambda: one.job(Order(1)), one.job]
 
 
 @app.task(batch=Batch(size=10))
