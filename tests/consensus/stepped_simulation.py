@@ -30,7 +30,7 @@ STEP_S = 0.01
 
 
 class NetDisk:
-    """A journal folder; batches reach it at once unless `held`, and are then lost in a crash."""
+    """A journal folder. While `held` is set, batches stay unwritten and are lost in a crash."""
 
     def __init__(self, files: SegmentFiles, finished: Callable[[Batch], None]) -> None:
         self.files = files
@@ -43,7 +43,7 @@ class NetDisk:
         self.waiting.append(batch)
 
     def finish(self) -> bool:
-        """True when something became durable."""
+        """Writes and syncs the waiting batches. Returns whether there were any."""
         if self.held or not self.waiting:
             return False
         while self.waiting and not self.held:
@@ -144,7 +144,7 @@ class NetNode(Consensus):
 
     @property
     def log(self) -> list[tuple[int, int]]:
-        """(index, term) of everything in memory."""
+        """The (index, term) of each entry in memory."""
         return [entry[1:] for entry in self.journal[1:]]
 
     @property
@@ -159,7 +159,7 @@ class NetNode(Consensus):
                 self.outcomes[entry] = outcome
 
             self.core.propose(entry, done)
-            self.core.run()  # an entry of its own message
+            self.core.run()  # Sends each entry in a separate message.
 
     def write_log(self, terms: list[int], term: int) -> None:
         """Stores a current term, and entries with these terms from index 2 on."""
@@ -170,7 +170,7 @@ class NetNode(Consensus):
         self.disk.finish()
 
     def campaign(self) -> None:
-        """Its election timeout is over, and nobody it could ask heard a leader lately."""
+        """Expires the node's election timeout, so that it starts a campaign."""
         self.core.engine.deadline = 0.0
         self.core.run()
 
@@ -194,7 +194,7 @@ class NetNode(Consensus):
 
 
 class Net:
-    """Nodes "a:1", "b:1", ...; one call of `flow()` delivers until nothing is left."""
+    """A cluster of the nodes "a:1", "b:1" and so on. `flow()` delivers their messages."""
 
     def __init__(
         self,
@@ -250,18 +250,18 @@ class Net:
             self.connect(one, other)
 
     def disconnect(self, one: str, other: str) -> None:
-        """Both ends are told; what was in flight is lost."""
+        """Closes the connection. Both ends notice, and messages in flight are lost."""
         self.fabric.reset_between(one, other)
 
     def hold(self, *pairs: str) -> None:
-        """hold("ab"): what a sends to b waits, as in a stalled connection."""
+        """Stalls directions of links: after `hold("ab")`, messages from a to b wait."""
         self.held |= {*map(ids_of, pairs)}
 
     def release(self, *pairs: str) -> None:
         self.held -= {*map(ids_of, pairs)}
 
     def isolate(self, letter: str) -> None:
-        """Both directions of all links of a node stall; nobody is told."""
+        """Stalls all links of a node in both directions, without closing them."""
         for other in self.nodes:
             if other != f"{letter}:1":
                 self.hold(letter + other[0], other[0] + letter)
@@ -277,7 +277,7 @@ class Net:
         return [message for message, _ in FrameDecoder().feed(frames)]
 
     def inject(self, pair: str, message: Message) -> None:
-        """A message of the test's own, on the current connection."""
+        """Sends a forged message on the current connection."""
         self.fabric.forge(*ids_of(pair), message)
 
     def deliver(self, pair: str, count: int = 1) -> None:
@@ -296,7 +296,7 @@ class Net:
         return moved
 
     def flow(self) -> None:
-        """Delivers what is not held until everything is quiet; time stands still."""
+        """Delivers messages on all links that are not held until none is left. No time passes."""
         busy = True
         while busy:
             busy = self.run()
@@ -311,7 +311,7 @@ class Net:
             self.flow()
 
     def crash(self, letter: str) -> None:
-        """What was not on disk is lost, and so is what was in flight."""
+        """Kills the node. Unwritten batches and messages in flight are lost."""
         self.nodes.pop(f"{letter}:1").abort()
 
     def restart(self, letter: str) -> NetNode:
@@ -324,12 +324,12 @@ class Net:
         return node
 
     def elect(self, letter: str) -> NetNode:
-        """Lets a node win an election with whatever the links allow."""
+        """Makes a node campaign until it wins, over the links that are not held."""
         node = self[letter]
-        self.now += 1.0  # nobody is sticky; the engines look at their deadlines in their next run
+        self.now += 1.0  # Ends leader stickiness. Engines check deadlines in their next run.
         for other in self.nodes.values():
             other.core.engine.rearm()
-        for _ in range(3):  # the first round may teach it a higher term
+        for _ in range(3):  # The first round may only reveal a higher term.
             if node.role is not Role.LEADER:
                 node.campaign()
                 self.flow()
@@ -339,7 +339,7 @@ class Net:
     # Judgement -------------------------------------------------------------------------------
 
     def disagreement(self) -> str:
-        """Two nodes that applied different entries at one place, or ""."""
+        """Describes two nodes that applied different entries at one position, or returns ""."""
         for one in self.nodes.values():
             for other in self.nodes.values():
                 for mine, theirs in zip(one.applied, other.applied, strict=False):
@@ -348,7 +348,7 @@ class Net:
         return ""
 
     def holders(self, index: int, term: int) -> set[str]:
-        """Who has an entry on disk."""
+        """Returns the letters of the nodes that have the entry on disk."""
         return {
             node.id[0]
             for node in self.nodes.values()

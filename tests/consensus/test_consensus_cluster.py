@@ -1,4 +1,4 @@
-"""Real nodes over loopback: commit, failover, restart, crash, refusal."""
+"""Tests commits, failovers, restarts, crashes and refusals on real Raft nodes over loopback."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_three_nodes_apply_the_same_log(tmp_path: Path) -> None:
         )
 
 
-async def test_who_waits_for_an_entry_goes_on_before_followers_hear_of_it(
+async def test_the_proposer_resumes_before_the_commit_is_announced_to_followers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path, 3) as cluster:
@@ -68,12 +68,12 @@ async def test_who_waits_for_an_entry_goes_on_before_followers_hear_of_it(
         send, early = mesh.send, list[int]()
 
         def watched(peer: str, message: Message, blob: Blob = EMPTY) -> bool:
-            if isinstance(message, Append) and not message.seq:  # it only tells what is committed
+            if isinstance(message, Append) and not message.seq:  # a commit announcement
                 early.extend(i for i in waiting if i <= message.commit_index)
             return send(peer, message, blob)
 
         def has_told() -> bool:
-            """What is still to be told of the entry before would tell of the next one, too."""
+            """A pending announcement of the previous commit would also cover the next entry."""
             assert leader.consensus._core is not None
             return not leader.consensus._core.announcer._is_scheduled
 
@@ -108,7 +108,7 @@ async def test_a_stopped_leader_is_replaced_and_catches_up(tmp_path: Path) -> No
         assert await cluster.all_equal() == ENTRIES
 
 
-async def test_two_of_three_go_on_and_one_does_not(tmp_path: Path) -> None:
+async def test_two_of_three_nodes_commit_but_one_alone_does_not(tmp_path: Path) -> None:
     async with running(tmp_path, 3, proposal_timeout_ms=400) as cluster:
         await cluster.commit(b"first")
         leader = await cluster.leader()
@@ -155,7 +155,7 @@ async def test_a_callback_that_raises_hurts_nobody(tmp_path: Path) -> None:
         assert leader.consensus.status()["errors"] == {"callback": 1}
 
 
-async def test_a_callback_may_propose_again_and_is_never_called_from_inside(tmp_path: Path) -> None:
+async def test_a_callback_may_propose_again_and_is_not_called_reentrantly(tmp_path: Path) -> None:
     async with running(tmp_path, 1) as cluster:
         leader = await cluster.leader()
         depth = 0
@@ -280,7 +280,7 @@ async def test_a_returning_node_does_not_depose_the_leader(tmp_path: Path) -> No
         assert leader.consensus.role is Role.LEADER
 
 
-async def test_a_stranger_with_another_secret_gets_nowhere(tmp_path: Path) -> None:
+async def test_a_node_with_the_wrong_cluster_secret_cannot_connect(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as cluster:
         await cluster.commit(b"one")
         leader = await cluster.leader()
@@ -317,8 +317,8 @@ async def test_a_disk_error_ends_the_node_without_an_answer(tmp_path: Path) -> N
         node.fatal.clear()
 
 
-async def test_who_is_dropped_waits_for_no_disk(tmp_path: Path) -> None:
-    """Its loop goes on. The folder is its own for as long as a write is under way."""
+async def test_abort_does_not_wait_for_a_hung_disk(tmp_path: Path) -> None:
+    """The event loop keeps running, and the folder stays locked until the write ends."""
     async with running(tmp_path, 1) as cluster:
         node, writes, mended = await cluster.leader(), threading.Event(), threading.Event()
         disk = node.consensus._disk
@@ -365,7 +365,7 @@ async def test_nothing_is_ever_pickled(tmp_path: Path, monkeypatch: pytest.Monke
         assert (await cluster.all_equal())[-1] == b"last"
 
 
-async def test_idle_strangers_are_limited_and_do_not_shut_members_out(tmp_path: Path) -> None:
+async def test_idle_connections_are_limited_and_do_not_lock_members_out(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as cluster:
         await cluster.commit(b"one")
         leader = await cluster.leader()
@@ -394,8 +394,8 @@ async def test_garbage_from_a_stranger_ends_only_its_own_connection(tmp_path: Pa
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux only")
-async def test_a_connection_over_a_dead_wire_is_given_up_within_seconds(tmp_path: Path) -> None:
-    """Else a node that was cut off for some seconds stays away for as long again: TCP backs off."""
+async def test_member_connections_have_a_tcp_user_timeout(tmp_path: Path) -> None:
+    """Otherwise TCP's backoff would keep a node away for as long again after a partition ends."""
     async with running(tmp_path, 2) as cluster:
         await cluster.leader()
         for node in cluster.nodes:

@@ -1,6 +1,7 @@
-"""Power is lost at every storage operation of everything a node does to its disk.
+"""Tests recovery from a power loss at every storage operation, and from damaged files.
 
-Whatever the disk kept of what was not synced, the node comes back with everything it has promised.
+Whichever unsynced writes survive, the node must recover every vote and entry that it
+acknowledged.
 """
 
 from __future__ import annotations
@@ -123,14 +124,14 @@ def fates(seed: int) -> list[Fate | None]:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_power_loss_at_every_operation_breaks_no_promise(name: str) -> None:
+def test_a_power_loss_at_any_operation_loses_nothing_acknowledged(name: str) -> None:
     earlier, script = SCRIPTS[name]
     cut_at, was_cut = 0, True
     while was_cut:
         for fate in fates(cut_at):
             rig, was_cut = run_until_cut(script, cut_at, earlier)
             again = revive(rig, fate)
-            # The node must be able to go on, and its next promise must hold as well.
+            # The node must keep working, and its next writes must be durable too.
             again.vote(again.journal.getCurrentTerm() + 1, "c:1")
             again.append(2, size=100)
             again.flush()
@@ -143,7 +144,7 @@ def test_power_loss_at_every_operation_breaks_no_promise(name: str) -> None:
 
 
 def a_full_folder() -> Rig:
-    """A node that has done everything, then stopped in an idle moment."""
+    """Returns a node that has appended, compacted and truncated its log, and is now idle."""
     rig, _ = run_until_cut(everything, 1 << 30, some_history)
     return rig
 
@@ -162,7 +163,7 @@ def truncate_at_the_end(rig: Rig) -> None:
 
 
 def boundaries(rig: Rig, path: Path) -> list[int]:
-    """Where headers, batches and records begin in a journal file; steps of 13 in any other."""
+    """Returns the offsets of a segment's headers, batches and records, or else every 13th byte."""
     data = rig.storage.read(path)
     if path.suffix != ".seg":
         return list(range(0, len(data), 13))
@@ -224,7 +225,7 @@ def test_damage_at_every_record_boundary_is_refused_or_harmless(damage: str) -> 
 
 
 def is_behind_the_end(rig: Rig, path: Path, position: int) -> bool:
-    """In reserved space."""
+    """Returns whether the position is in the preallocated space after the segment's data."""
     segment = next(s for s in rig.files._segments if s.path == path)
     return position >= segment.size
 

@@ -1,7 +1,7 @@
-"""What a node may believe of its disk after a crash (B1 to B13), with and without the guards.
+"""Tests the guards against PySyncObj's storage defects (B1 to B13), switched on and off.
 
-On a disk in memory that forgets everything it was not told to keep. Crashes at every single storage
-operation are tested elsewhere; here each defect of the library has its own schedule.
+The in-memory disk loses all unsynced data. Each defect has its own scenario here, and
+`test_consensus_crashes.py` tests a crash at every storage operation.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def append(
 
 
 class MemoryHost(RealHost):
-    """Real sockets and threads, a disk that can lose its power."""
+    """A host with real sockets and threads, and an in-memory disk that can lose power."""
 
     def __init__(self, storage: MemoryStorage) -> None:
         self.storage = storage
@@ -92,7 +92,7 @@ class MemoryHost(RealHost):
 
 @guarded_or_not
 async def test_b1_what_was_acknowledged_survives_a_power_loss(guarded: bool) -> None:
-    """100 acknowledgements of the library make no sync call at all (d01)."""
+    """PySyncObj acknowledges 100 entries without a single sync call (d01)."""
     storage = MemoryStorage()
     address = free_addresses(1)[0]
     config = ConsensusConfig(
@@ -113,7 +113,7 @@ async def test_b1_what_was_acknowledged_survives_a_power_loss(guarded: bool) -> 
     await until(lambda: len(outcomes) == 20)
     assert set(outcomes) == {ProposalOutcome.APPLIED}
     node.abort()
-    await node.stop()  # its disk is left alone
+    await node.stop()  # Waits until the node no longer uses its disk.
     storage.power_loss(Nothing())
     if not guarded:
         with pytest.raises(ConsensusStartError, match="journal"):
@@ -125,8 +125,8 @@ async def test_b1_what_was_acknowledged_survives_a_power_loss(guarded: bool) -> 
 
 
 @guarded_or_not
-def test_b1_what_a_restart_counts_is_made_durable_first(guarded: bool) -> None:
-    """The process dies between write and sync; its successor finds the entries in the cache."""
+def test_b1_a_restart_syncs_the_entries_that_it_recovers(guarded: bool) -> None:
+    """The process dies between write and sync, and the next one reads from the page cache."""
     storage = MemoryStorage()
     journal, disk = open_journal(storage)
     append(journal, disk, 3)
@@ -142,7 +142,7 @@ def test_b1_what_a_restart_counts_is_made_durable_first(guarded: bool) -> None:
 
 
 def test_b2_compaction_can_be_killed_between_any_two_steps() -> None:
-    """Whole files go, the oldest first: what is left is always a log without a hole."""
+    """Compaction deletes whole files, oldest first, so the remaining log never has a gap."""
     step = 0
     while True:
         storage = MemoryStorage()
@@ -177,12 +177,12 @@ def test_b2_compaction_can_be_killed_between_any_two_steps() -> None:
 
 
 @guarded_or_not
-def test_b3_a_snapshot_that_outran_the_log_counts_as_log(
+def test_b3_the_log_is_aligned_with_a_newer_snapshot_at_start(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, guarded: bool
 ) -> None:
-    """Received and named, then the process died before the log was replaced.
+    """The node published a received snapshot, and died before it replaced its log.
 
-    Unaligned, the node would vote as if it had never seen what it has applied.
+    Without the alignment, it would vote as if it lacked entries that it has applied.
     """
     logs = {letter: [1, 1, 1] for letter in "abc"}
     net = Net(monkeypatch, tmp_path, logs=logs, disabled=off(guarded, "b3_align"))
@@ -213,7 +213,7 @@ def test_b3_a_snapshot_that_outran_the_log_counts_as_log(
 def test_b5_a_node_without_its_snapshot_does_not_start(
     tmp_path: Path, damage: str, guarded: bool
 ) -> None:
-    """The library logs it, votes, becomes leader, and never applies anything (d06)."""
+    """PySyncObj logs the error, votes, becomes leader, and never applies anything (d06)."""
     path = tmp_path / file_name(7, 1)
     if damage != "missing":
         with path.open("wb") as file:
@@ -258,7 +258,7 @@ def test_b7_a_damaged_entry_is_never_read(guarded: bool) -> None:
         assert read_journal(storage, FOLDER, CLUSTER, guards).entries[1][0] == b"Payload 3"
 
 
-def test_b7_records_of_an_earlier_life_of_a_file_are_not_resurrected() -> None:
+def test_b7_stale_records_in_a_reused_file_are_not_recovered() -> None:
     """Each segment has its own nonce, and batches are numbered without a gap."""
     storage = MemoryStorage()
     journal, disk = open_journal(storage)
@@ -280,7 +280,7 @@ def test_b7_records_of_an_earlier_life_of_a_file_are_not_resurrected() -> None:
 def test_b8_a_full_disk_is_noticed_before_anything_is_promised(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, guarded: bool
 ) -> None:
-    """The library dies of SIGBUS; waiting in silence would be no better for a client."""
+    """PySyncObj dies of SIGBUS. Waiting silently would be no better for a client."""
     world = World(monkeypatch, tmp_path, disabled=off(guarded, "b8_full_disk"))
     world.win_election("b:1")
     world.disk.is_full = world.disk.held = True
@@ -305,7 +305,7 @@ def test_b8_a_full_disk_is_noticed_before_anything_is_promised(
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit, MemoryError, ValueError])
 def test_b11_a_forked_child_never_returns_into_the_node(error: type[BaseException]) -> None:
-    """In the library a KeyboardInterrupt makes it a second copy of the node on the same sockets."""
+    """In PySyncObj, a KeyboardInterrupt turns the child into a second node on the same sockets."""
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
@@ -316,7 +316,7 @@ def test_b11_a_forked_child_never_returns_into_the_node(error: type[BaseExceptio
 
             run_child(work, writer)
         finally:
-            os._exit(99)  # it came back
+            os._exit(99)  # run_child must never return.
     os.close(writer)
     _, status = os.waitpid(child, 0)
     said = os.read(reader, 100)
@@ -331,7 +331,7 @@ def test_b11_a_forked_child_never_returns_into_the_node(error: type[BaseExceptio
 def test_b12_no_entry_is_large_enough_to_be_split_by_the_library(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Nothing of its own sender is left, and its bound is above ours in any case."""
+    """PySyncObj's sender is not used, and its batch limit is above our entry limit anyway."""
     world = World(monkeypatch, tmp_path)
     settings = engine_settings(world.core.config, world.journal, ALL_ON)
     assert settings.appendEntriesBatchSizeBytes == SEND_BYTES > world.core.config.entry_bytes_max
@@ -347,7 +347,7 @@ def test_b12_no_entry_is_large_enough_to_be_split_by_the_library(
 
 
 class Reception:
-    """A receiver and what came of it."""
+    """A snapshot receiver and the snapshots that it has received."""
 
     def __init__(self, folder: Path, guards: Guards) -> None:
         folder.mkdir()
@@ -380,7 +380,7 @@ def snapshot_bytes(path: Path) -> bytes:
 
 @guarded_or_not
 def test_b13_a_lost_chunk_leaves_no_hole(tmp_path: Path, guarded: bool) -> None:
-    """A flap of the connection between two ticks lost a chunk, and the transfer went on."""
+    """The connection flaps between two ticks and loses a chunk, but the transfer continues."""
     data = snapshot_bytes(tmp_path / "made")
     reception = Reception(tmp_path / "in", Guards(off(guarded, "b13_chunk_place")))
     assert reception.take(data, 0, 100) == 100
@@ -395,8 +395,8 @@ def test_b13_a_lost_chunk_leaves_no_hole(tmp_path: Path, guarded: bool) -> None:
 
 
 @guarded_or_not
-def test_a5_a_damaged_snapshot_never_gets_a_name(tmp_path: Path, guarded: bool) -> None:
-    """The library renames it over the good one first, and looks at it afterwards (B5)."""
+def test_a5_a_damaged_snapshot_is_never_published(tmp_path: Path, guarded: bool) -> None:
+    """PySyncObj renames the file over the good snapshot before it checks the content (B5)."""
     data = bytearray(snapshot_bytes(tmp_path / "made"))
     data[80] ^= 4
     reception = Reception(tmp_path / "in", Guards(off(guarded, "a5_verify_first")))
@@ -406,7 +406,7 @@ def test_a5_a_damaged_snapshot_never_gets_a_name(tmp_path: Path, guarded: bool) 
 
 
 @guarded_or_not
-def test_a5_what_was_not_verified_ends_the_follower(
+def test_a5_a_damaged_snapshot_is_fatal_only_without_verification(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, guarded: bool
 ) -> None:
     disabled = off(guarded, "a5_verify_first")
@@ -426,7 +426,7 @@ def test_a5_what_was_not_verified_ends_the_follower(
 async def test_c5_a_follower_that_lags_a_little_needs_no_snapshot(
     tmp_path: Path, guarded: bool
 ) -> None:
-    """The library keeps one entry: whoever is behind by two at a compaction gets everything."""
+    """PySyncObj keeps one entry, so a follower two entries behind needs a whole snapshot."""
     disabled = off(guarded, "c5_trailing_log")
     async with running(tmp_path, 3, trailing_entries=100, disabled_guards=disabled) as cluster:
         leader = await cluster.leader()
@@ -443,7 +443,8 @@ async def test_c5_a_follower_that_lags_a_little_needs_no_snapshot(
 def test_c5_a_transfer_outlives_the_next_snapshot(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, guarded: bool
 ) -> None:
-    """Else a slow follower begins anew with each, and never catches up."""
+    """Otherwise each new snapshot would restart the transfer, and a slow follower never catch
+    up."""
     entries = [command("x", index, 1) for index in range(2, 30)]
     disabled = off(guarded, "c5_keep_transfer")
     world = World(
@@ -477,7 +478,7 @@ def test_c5_a_transfer_outlives_the_next_snapshot(
 def test_c5_the_log_for_a_transfer_grows_with_the_snapshot_and_outlives_the_transfer(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_large: bool
 ) -> None:
-    """A large state takes long to send, so more is written meanwhile than any fixed limit."""
+    """A large state takes long to send, so the log can outgrow any fixed limit meanwhile."""
     entries = [command("x" * 20, index, 1) for index in range(2, 30)]
     small = {"trailing_entries": 0, "trailing_bytes": 1, "snapshot_journal_bytes": 1}
     world = World(monkeypatch, tmp_path, entries=entries, term=1, **small)

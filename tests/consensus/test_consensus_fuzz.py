@@ -1,4 +1,4 @@
-"""Arbitrary bytes at the decoder and the handshake, arbitrary messages at a whole core."""
+"""Fuzzes the frame decoder and the handshake with bytes, and a Raft core with messages."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ REASONS = {"oversize", "bad_crc", "bad_message", "bad_entries"}
 TYPES: tuple[type[Any], ...] = Message.__args__  # type: ignore[attr-defined]
 quick = settings(max_examples=100, deadline=None)
 
-# Numbers near every border that matters.
+# Includes the values at the integer boundaries.
 numbers = st.one_of(
     st.integers(0, 12),
     st.integers(0, NUMBER_MAX),
@@ -69,7 +69,7 @@ numbers = st.one_of(
 
 
 def built(kind: type[Any], numbers: st.SearchStrategy[int]) -> st.SearchStrategy[Any]:
-    """Messages of one type with these numbers in every field that is one."""
+    """Generates messages of one type, with values from `numbers` in the numeric fields."""
     values = {
         bool: st.booleans(),
         bytes: st.binary(max_size=20),
@@ -91,14 +91,14 @@ messages = st.one_of([built(kind, numbers) for kind in TYPES])
 
 
 def frame(head: bytes, blob: bytes = b"") -> bytes:
-    """A frame whose checks are right, whatever its head says."""
+    """Builds a frame with valid lengths and checksums around any content."""
     lengths = struct.pack("<II", len(head), len(blob))
     crc = zlib.crc32(head, zlib.crc32(struct.pack("<I", zlib.crc32(blob)), zlib.crc32(lengths)))
     return lengths + struct.pack("<II", crc, zlib.crc32(blob)) + head + blob
 
 
 def decode_all(data: bytes, cuts: list[int]) -> list[tuple[Message, bytes]]:
-    """FrameError is all that may come out."""
+    """Feeds the data to a decoder in pieces. Only FrameError may be raised."""
     decoder, found, start = FrameDecoder(), [], 0
     for end in [*sorted(cut % (len(data) + 1) for cut in cuts), len(data)]:
         found += decoder.feed(data[start:end])
@@ -178,7 +178,7 @@ def test_any_messagepack_is_one_of_our_types_or_refused(value: Any) -> None:
     "prefix", [b"", b"\x92\x09\x01", b"\x93\x02", b"\x96\x01\x01\xc4\x00\xa0\xc4\x00"]
 )
 def test_nested_and_huge_containers_are_refused(bomb: bytes, prefix: bytes) -> None:
-    """Also behind a good message, where unknown fields are skipped, and inside of its fields."""
+    """The containers are also placed in a valid message's fields and skipped extra fields."""
     head = prefix[:1] + prefix[1:] + bomb * ((HEAD_BYTES_MAX - len(prefix)) // len(bomb))
     limit = sys.getrecursionlimit()
     with pytest.raises(FrameError, match="bad_message"):
@@ -186,7 +186,7 @@ def test_nested_and_huge_containers_are_refused(bomb: bytes, prefix: bytes) -> N
     assert sys.getrecursionlimit() == limit
 
 
-def test_a_length_is_refused_before_its_memory_is_taken() -> None:
+def test_an_oversized_length_is_refused_before_memory_is_allocated() -> None:
     tracemalloc.start()
     try:
         for lengths in [(HEAD_BYTES_MAX + 1, 0), (0, FRAME_BYTES_MAX + 1), (2**32 - 1, 2**32 - 1)]:
@@ -219,7 +219,7 @@ def test_any_blob_is_exactly_its_entries_or_refused(blob: bytes, count: int, fir
 
 @quick
 @given(st.lists(st.binary(max_size=80), max_size=8), st.booleans())
-def test_arbitrary_bytes_prove_nothing(pieces: list[bytes], is_dialer: bool) -> None:
+def test_arbitrary_bytes_never_complete_a_handshake(pieces: list[bytes], is_dialer: bool) -> None:
     handshake = Handshake(KEY, is_dialer=is_dialer)
     handshake.begin()
     try:
@@ -252,7 +252,7 @@ def test_a_changed_byte_ends_the_handshake(tail: bytes, position: int, flip: int
 
 BASE = [command("one", 2, 1), command("two", 3, 1), command("three", 4, 2)]
 PEERS = ("b:1", "c:1")
-# Stopping is right when somebody who may lead contradicts what is committed.
+# A node may stop if a possible leader contradicts a committed entry, or if it is fenced.
 MAY_STOP = ("the leader differs at committed entry", "this node is fenced")
 
 entries = st.lists(
@@ -260,7 +260,7 @@ entries = st.lists(
 ).map(encode_entries)
 blobs = st.one_of(st.just(b""), st.binary(max_size=60), entries.map(lambda b: b"".join(b.parts)))
 small = st.integers(0, 6)
-likely = st.one_of(small, small, numbers)  # mostly near the state of the core, so that it matters
+likely = st.one_of(small, small, numbers)  # Mostly close to the core's own terms and indexes.
 
 
 hostile = st.one_of([built(kind, likely) for kind in TYPES if kind is not Hello])
@@ -275,7 +275,7 @@ steps = st.lists(
 
 
 def check(world: World, committed: list[Any]) -> None:
-    """What no message may break: a sound log, a commit index within it, and what was committed."""
+    """Checks that the log is consistent, contains the commit index and keeps committed entries."""
     log = world.journal[0:]
     for before, after in itertools.pairwise(log):
         assert after[1] == before[1] + 1
@@ -328,7 +328,7 @@ def test_no_message_of_a_member_breaks_a_core(script: list[Any], leads: bool) ->
 
 
 def test_d4_after_an_absurd_term_elections_still_work(tmp_path: Path) -> None:
-    """One message with the highest term there is must not end the cluster for ever."""
+    """One message with the highest possible term must not disable the cluster permanently."""
     with pytest.MonkeyPatch.context() as patch:
         world = World(patch, tmp_path, PEERS, entries=list(BASE), term=2)
         world.connect(*PEERS)
@@ -346,8 +346,8 @@ def test_d4_after_an_absurd_term_elections_still_work(tmp_path: Path) -> None:
         assert world.engine.term == 3
 
 
-def test_a_commit_index_out_of_the_air_is_forgotten_with_its_leader(tmp_path: Path) -> None:
-    """Else one slip of one leader would keep a follower "not caught up" for ever."""
+def test_a_bogus_commit_index_is_forgotten_when_the_leader_changes(tmp_path: Path) -> None:
+    """Otherwise one wrong message would keep a follower "not caught up" forever."""
     with pytest.MonkeyPatch.context() as patch:
         world = World(patch, tmp_path, PEERS, entries=list(BASE), term=2)
         world.connect(*PEERS)
@@ -387,5 +387,5 @@ def test_d4_a_message_that_contradicts_itself_is_dropped(message: Message, blob_
         (Ping(), 0),
     ],
 )
-def test_what_can_be_meant_is_not(message: Message, blob_bytes: int) -> None:
+def test_a_plausible_message_is_not_dropped(message: Message, blob_bytes: int) -> None:
     assert implausibility_of(message, blob_bytes, 3) == ""

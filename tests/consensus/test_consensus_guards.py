@@ -1,8 +1,8 @@
-"""The schedules that break the bare library, played against one real core.
+"""Tests one real Raft core with the message sequences that break unguarded PySyncObj.
 
-The letters are those of cluster/consensus/pysyncobj_safety_guards.py. Where it is cheap, a schedule
-is played again with the guard switched off and must go wrong: so the test would notice if the guard
-were lost.
+Codes such as A1 refer to cluster/consensus/pysyncobj_safety_guards.py. Where it is cheap, a
+sequence runs again with the guard switched off and must go wrong. That shows that the test would
+notice the loss of the guard.
 """
 
 from __future__ import annotations
@@ -142,10 +142,10 @@ def test_a3_only_the_first_of_several_resets_counts(make: MakeWorld) -> None:
     assert world.core.counters.dropped["stale_reset"] == 2
 
 
-def test_a3_a_new_connection_of_which_the_news_waits_is_not_sent_the_same_twice(
+def test_a3_entries_are_not_sent_twice_when_the_connect_event_is_late(
     make: MakeWorld,
 ) -> None:
-    """Seed 20001423: a leader that had paused heard of it last of all."""
+    """Seed 20001423: a paused leader used a new connection before it handled the event."""
     world = make()
     lead_with_four_batches(world)
     acked = world.journal.last_index - 3
@@ -170,7 +170,7 @@ def test_a4_an_ack_of_another_term_is_not_counted(make: MakeWorld, guarded: bool
     world.win_election("c:1", "d:1")
     last = world.journal.last_index
     world.acknowledge("d:1", last)
-    world.acknowledge("b:1", last, term=1)  # out of a link that was stalled for two terms
+    world.acknowledge("b:1", last, term=1)  # from a link that was stalled for two terms
     assert world.engine.commit_index == (1 if guarded else last)
 
 
@@ -308,7 +308,7 @@ def test_an_acknowledgement_is_not_sent_once_its_term_is_over(make: MakeWorld) -
     assert world.sent_to("c:1") == [AppendReply(2, 1, 3, False, True)]
 
 
-def test_an_answer_of_an_old_connection_is_not_sent_on_a_new_one(make: MakeWorld) -> None:
+def test_a_reply_for_an_old_connection_is_not_sent_on_a_new_one(make: MakeWorld) -> None:
     world = make()
     world.connect("b:1")
     world.disk.held = True
@@ -362,7 +362,7 @@ def test_a7_membership_and_version_commands_are_never_executed(make: MakeWorld) 
     assert world.fatal == []
 
 
-def test_another_entry_in_its_place_refuses_a_proposal_for_sure(make: MakeWorld) -> None:
+def test_a_proposal_is_refused_when_another_entry_takes_its_index(make: MakeWorld) -> None:
     world = make()
     proposals = world.core.proposals
     ended: list[ProposalOutcome] = []
@@ -402,7 +402,7 @@ def test_guards_are_known_by_name() -> None:
 
 
 def test_a_node_that_waits_for_a_snapshot_knows_that_it_is_behind(make: MakeWorld) -> None:
-    """Else it would call itself ready, and a rolling restart would go on to the next node."""
+    """Otherwise the node would report ready, and a rolling restart would stop the next node."""
     world = make(entries=BASE, term=1)
     world.connect("b:1")
     assert world.core.known_commit_index() == 1
@@ -410,5 +410,5 @@ def test_a_node_that_waits_for_a_snapshot_knows_that_it_is_behind(make: MakeWorl
     assert world.core.known_commit_index() == 50
     world.receive("b:1", SnapshotChunk(2, 2, 70, 2, 1000, 0), b"x" * 100)
     assert world.core.known_commit_index() == 70
-    assert world.engine.commit_index == 1  # A1: knowing is not having
+    assert world.engine.commit_index == 1  # A1: a chunk does not advance the node's own index.
     assert world.machine.entries == []

@@ -1,7 +1,7 @@
-"""The schedules that lose or fork acknowledged writes in the bare library, on whole clusters.
+"""Tests whole clusters with interleavings that lose or fork writes in unguarded PySyncObj.
 
-Each is played with its guards on, where nothing may be lost, and with them off, where it must be:
-so the schedule is known to be the right one. The letters are those of
+With its guards on, an interleaving must lose nothing. With them off it must go wrong, which shows
+that it triggers the defect. Codes such as A1 refer to
 cluster/consensus/pysyncobj_safety_guards.py.
 """
 
@@ -60,7 +60,7 @@ def off(guarded: bool, *names: str) -> tuple[str, ...]:
 
 @guarded_or_not
 def test_a1_one_chunk_of_a_snapshot_commits_nothing(make: MakeNet, guarded: bool) -> None:
-    """The entries of a cut off leader meet the snapshot of its successor."""
+    """A partitioned leader with uncommitted entries receives its successor's snapshot."""
     disabled = off(guarded, "a1_chunk_commit")
     net = make(3, *disabled, snapshot_chunk_bytes=64, leader_fallback_ms=60_000)
     a = net.elect("a")
@@ -73,7 +73,7 @@ def test_a1_one_chunk_of_a_snapshot_commits_nothing(make: MakeNet, guarded: bool
     net.flow()
     b.compact()
     net.heal()
-    for peer in ("b:1", "c:1"):  # what was in flight is lost, and b begins anew
+    for peer in ("b:1", "c:1"):  # Messages in flight are lost, and b restarts replication.
         net.disconnect("a:1", peer)
         net.connect("a:1", peer)
     net.hold("ba")
@@ -97,7 +97,7 @@ def test_a1_one_chunk_of_a_snapshot_commits_nothing(make: MakeNet, guarded: bool
 
 @guarded_or_not
 def test_a2_a3_an_acknowledged_entry_survives_an_early_ack(make: MakeNet, guarded: bool) -> None:
-    """No fault at all: several batches in flight, the first ack comes, then the leader dies."""
+    """Several batches are in flight, the first ack arrives, and then the leader dies."""
     net = make(3, *off(guarded, "a2_keep_matching", "a3_no_rewind"), append_entries_max=1)
     a = net.elect("a")
     net.hold("ac", "ba")
@@ -126,12 +126,12 @@ def test_a4_an_ack_of_two_terms_ago_commits_nothing(make: MakeNet, guarded: bool
     net.hold("ac", "ad", "ae", "ba")
     a.propose(b"t1-1", b"t1-2", b"t1-3", b"t1-4", b"t1-5")
     net.flow()
-    assert net["b"].log[-1] == (7, 1)  # and the acks of it wait in the link from b to a
+    assert net["b"].log[-1] == (7, 1)  # Its acks wait in the link from b to a.
     net.elect("c")
     net.flow()
     net.hold("ca")
     net.release("ac")
-    assert net["b"].log == [(2, 1), (3, 2)]  # c cut it back
+    assert net["b"].log == [(2, 1), (3, 2)]  # c truncated b's log.
     net.now += 1.0
     net.flow()
     net.release("ad", "ca")
@@ -153,7 +153,7 @@ def test_a4_an_ack_of_two_terms_ago_commits_nothing(make: MakeNet, guarded: bool
 def test_a5_an_older_snapshot_does_not_take_back_what_was_acknowledged(
     make: MakeNet, guarded: bool
 ) -> None:
-    """r19: the leader believes a follower to be far behind, and sends what it has long passed."""
+    """r19: the leader wrongly thinks that a follower is far behind, and sends an old snapshot."""
     disabled = off(guarded, "a5_snapshot_age", "a5_keep_suffix")
     net = make(3, *disabled)
     a = net.elect("a")
@@ -182,7 +182,7 @@ def test_a5_an_older_snapshot_does_not_take_back_what_was_acknowledged(
 
 @guarded_or_not
 def test_a5_an_install_claims_no_more_than_the_snapshot(make: MakeNet, guarded: bool) -> None:
-    """Behind a kept suffix that the leader never sent there may be other entries."""
+    """The follower's entries after the snapshot may differ from the leader's entries."""
     disabled = off(guarded, "a5_ack_index")
     net = make(3, *disabled, logs={"b": [1, 1, 1, 1, 1]}, terms={"a": 1})
     b = net["b"]
@@ -216,7 +216,7 @@ def test_a6_a_vote_that_arrives_twice_elects_nobody(make: MakeNet, guarded: bool
 
 
 def test_a8_a_restarted_cluster_commits_nothing_that_is_not_replicated(make: MakeNet) -> None:
-    """The library would restore a commit index beyond the log and count new entries by it."""
+    """PySyncObj would restore a commit index beyond the log, and treat new entries as committed."""
     net = make(3, logs=dict.fromkeys("abc", [1] * 9))
     a = net.elect("a")
     net.pass_time(0.2)
@@ -226,7 +226,7 @@ def test_a8_a_restarted_cluster_commits_nothing_that_is_not_replicated(make: Mak
     for letter in "abc":
         node = net.restart(letter)
         assert node.commit <= node.journal.last_index
-        assert node.commit == 1  # behind no snapshot: the quorum tells the rest
+        assert node.commit == 1  # Without a snapshot, only a quorum can raise it.
     a = net.elect("a")
     net.flow()
     assert a.commit >= commit
@@ -256,7 +256,7 @@ def test_a9_an_acknowledged_write_is_on_a_majority_of_disks(make: MakeNet, guard
 
 
 def test_a9_the_disks_of_any_majority_are_enough(make: MakeNet) -> None:
-    """What the others hold is committed while the leader's disk is slow, and survives its end."""
+    """An entry on a majority of disks commits even if the leader's disk is not among them."""
     net = make(5)
     a = net.elect("a")
     a.disk.held = True
@@ -296,10 +296,10 @@ def test_a9_a_leader_whose_disk_is_far_behind_waits_for_it(make: MakeNet) -> Non
 
 
 @guarded_or_not
-def test_a9_a_learner_learns_nothing_that_its_lone_voter_could_forget(
+def test_a9_a_learner_applies_nothing_that_the_only_voter_has_not_synced(
     make: MakeNet, guarded: bool
 ) -> None:
-    """A single voter commits by itself: then the disk is all there is to wait for."""
+    """A single voter needs no acks to commit, so it has only its own disk to wait for."""
     net = make(2, *off(guarded, "a9_own_disk"))
     a, b = net.elect("a"), net["b"]
     net.pass_time(0.2)
@@ -323,7 +323,7 @@ def test_a9_a_learner_learns_nothing_that_its_lone_voter_could_forget(
 @guarded_or_not
 @pytest.mark.parametrize("guard", ["persist_then_speak", "b6_hard_state"])
 def test_a_vote_survives_a_crash(make: MakeNet, guard: str, guarded: bool) -> None:
-    """Else c votes twice in one term, and two leaders share it."""
+    """Otherwise c could vote twice in one term, and the term would have two leaders."""
     net = make(3, *off(guarded, guard))
     net.hold("ab", "ba", "bc", "cb", "ac")
     net["c"].disk.held = guard == "persist_then_speak"
@@ -364,7 +364,7 @@ def test_a_node_votes_once_in_a_term(make: MakeNet, second: str) -> None:
     assert len([m for m in net.waiting("ca") if isinstance(m, VoteReply)]) == 1
 
 
-def test_a_leader_gives_nobody_a_second_vote_of_its_own_term(make: MakeNet) -> None:
+def test_a_leader_grants_no_vote_in_its_own_term(make: MakeNet) -> None:
     net = make(3)
     a = net.elect("a")
     net.hold("ab")
@@ -386,7 +386,7 @@ def test_persist_then_speak_an_ack_is_never_taken_back(make: MakeNet, guarded: b
     net.flow()
     told = a.outcomes.get(b"x")
     net.crash("b")
-    net.crash("a")  # its disk is lost for good: a majority of disks is left
+    net.crash("a")  # Its disk is lost for good, but a majority of the disks is left.
     net.heal()
     net.restart("b")
     net.elect("c")
@@ -396,8 +396,8 @@ def test_persist_then_speak_an_ack_is_never_taken_back(make: MakeNet, guarded: b
 
 
 @guarded_or_not
-def test_an_answer_never_moves_to_a_later_connection(make: MakeNet, guarded: bool) -> None:
-    """The follower said it on a connection whose leader may have forgotten everything since."""
+def test_a_reply_is_never_sent_on_a_later_connection(make: MakeNet, guarded: bool) -> None:
+    """The leader may have restarted since the connection on which it sent the request."""
     net = make(3, *off(guarded, "outbox_epoch"))
     a = net.elect("a")
     b = net["b"]
@@ -426,8 +426,8 @@ def test_frames_of_an_earlier_connection_are_dropped(make: MakeNet, guarded: boo
     assert b.core.counters.dropped["old_connection"] == (1 if guarded else 0)
 
 
-def test_c9_a_stranger_counts_for_nothing(make: MakeNet, tmp_path: Path) -> None:
-    """An ack of a removed node raised KeyError inside the library; a foreign vote was counted."""
+def test_c9_messages_from_a_non_member_are_ignored(make: MakeNet, tmp_path: Path) -> None:
+    """In PySyncObj, a removed node's ack raised KeyError, and a non-member's vote was counted."""
     net = make(3)
     a = net.elect("a")
     NetNode(net, replace(net.configs["b:1"], node_id="x:1", data_dir=tmp_path / "x"))
@@ -442,7 +442,7 @@ def test_c9_a_stranger_counts_for_nothing(make: MakeNet, tmp_path: Path) -> None
         SnapshotReply(term, 1, 5, 0),
         ReadPong(term, 1),
         VoteReply(term),
-        RequestVote(term + 5, 99, term, True),  # it may ask, but not as if the leader wanted it
+        RequestVote(term + 5, 99, term, True),  # Its claim of a leadership transfer is ignored.
     ):
         net.inject("xa", answer)
     net.flow()

@@ -1,6 +1,6 @@
-"""The limits of the library that are not about safety, and its traps: none of them is left.
+"""Tests that PySyncObj's performance limits and pitfalls do not affect Quorate.
 
-Nothing here measures time: what is tested is that no step waits for a timer, repeats work per
+These tests measure no time. They check that no step waits for a timer, repeats work for each
 follower, or grows without a bound.
 """
 
@@ -39,7 +39,7 @@ def ignore(outcome: ProposalOutcome, result: object) -> None: ...
 
 
 def test_e1_a_commit_waits_for_no_timer(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The library sends what was proposed up to 100 ms later, at its next heartbeat."""
+    """PySyncObj sends a proposal with its next heartbeat, up to 100 ms later."""
     net = Net(monkeypatch, tmp_path)
     a = net.elect("a")
     before = net.now
@@ -50,8 +50,8 @@ def test_e1_a_commit_waits_for_no_timer(monkeypatch: pytest.MonkeyPatch, tmp_pat
 
 
 def test_e1_a_burst_shares_one_message_per_follower(make: MakeWorld) -> None:
-    """Behind the first. Without its batch mode the library sends one per command, and wakes itself
-    by a pipe."""
+    """All proposals after the first share one message. Without its batch mode, PySyncObj sends one
+    message per command and wakes itself through a pipe."""
     world = make(uncommitted_entries_max=200_000)
     world.win_election("b:1")
     world.acknowledge("b:1", 2)
@@ -63,13 +63,13 @@ def test_e1_a_burst_shares_one_message_per_follower(make: MakeWorld) -> None:
 
 
 def test_e1_any_number_of_proposals_may_wait_for_the_next_turn(make: MakeWorld) -> None:
-    """BlockingIOError after 65,536 of them in the library, with the last one queued (d10)."""
+    """PySyncObj raises BlockingIOError after 65,536 proposals, but queues the last one (d10)."""
     world = make(uncommitted_entries_max=100_000)
     world.win_election("b:1")
     for _ in range(70_000):
         world.core.propose(b"x", ignore)
     world.core.run()
-    assert 500 <= world.journal.last_index < 2000  # taken in turns, so that heartbeats go out
+    assert 500 <= world.journal.last_index < 2000  # Appended in parts, so heartbeats go out.
 
 
 # E2: loop stalls --------------------------------------------------------------------------------
@@ -77,7 +77,7 @@ def test_e1_any_number_of_proposals_may_wait_for_the_next_turn(make: MakeWorld) 
 
 @pytest.mark.parametrize("guarded", [True, False])
 def test_e2_a_long_backlog_is_applied_in_slices(make: MakeWorld, guarded: bool) -> None:
-    """One tick of the library applies whatever is committed: 5,000 entries in r26."""
+    """PySyncObj applies all committed entries in one tick: 5,000 of them in r26."""
     world = make(*([] if guarded else ["apply_slice"]), peers=())
     world.run()
     apply = world.machine.apply
@@ -104,7 +104,7 @@ def test_e2_a_long_backlog_is_applied_in_slices(make: MakeWorld, guarded: bool) 
 def test_e3_a_batch_is_encoded_once_for_all_followers(
     make: MakeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The library pickles and compresses per follower: 12.6 ms for 100 kB (d11)."""
+    """PySyncObj pickles and compresses for each follower: 12.6 ms for 100 kB (d11)."""
     encoded: list[int] = []
 
     def counting(entries: list[tuple[bytes, int, int]]) -> object:
@@ -133,7 +133,7 @@ def test_e3_a_batch_is_encoded_once_for_all_followers(
 def test_e3_each_entry_is_sent_once_whatever_the_round_trip(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, round_trip: int, guarded: bool
 ) -> None:
-    """Ticks of 1 ms: the library sends 2.0, 4.5 and 11.0 times at these round trips (A3)."""
+    """With 1 ms ticks and these round trips, PySyncObj sends each 2.0, 4.5 and 11.0 times (A3)."""
     net = Net(monkeypatch, tmp_path, disabled=() if guarded else ("a3_no_rewind",))
     a = net.elect("a")
     net.flow()
@@ -145,7 +145,7 @@ def test_e3_each_entry_is_sent_once_whatever_the_round_trip(
         a.propose(b"%d" % tick)
         net.flow()
         due.append(len(net.pipe("ba").queue))
-        if tick >= round_trip:  # what b and c answered so many ticks ago arrives now
+        if tick >= round_trip:  # The replies from `round_trip` ticks ago arrive now.
             late = due.pop(0)
             for pair in ("ba", "ca"):
                 net.deliver(pair, min(late, len(net.pipe(pair).queue)))
@@ -161,13 +161,13 @@ def test_e3_each_entry_is_sent_once_whatever_the_round_trip(
 # E4: traps of the library -----------------------------------------------------------------------
 
 
-def test_e4_the_clock_is_the_slewed_one() -> None:
-    """The library prefers CLOCK_MONOTONIC_RAW through a lambda."""
+def test_e4_the_engine_uses_the_standard_monotonic_clock() -> None:
+    """PySyncObj would use CLOCK_MONOTONIC_RAW, through a lambda."""
     assert library.RealTimeAndRandomness.monotonic is time.monotonic
 
 
 def test_e4_the_engine_has_no_property_and_replicates_no_method(make: MakeWorld) -> None:
-    """Its constructor evaluates every property, and commands would be numbered by name."""
+    """PySyncObj's constructor evaluates every property, and numbers replicated methods by name."""
     assert [name for name, value in vars(Engine).items() if isinstance(value, property)] == []
     assert make().engine._methodToID == {}
 
@@ -192,7 +192,7 @@ def test_e4_nothing_of_the_library_is_asked_to_dump_or_compact(
 
 
 def test_e4_nobody_registers_a_tick_callback(make: MakeWorld) -> None:
-    """One that adds another would wait for the library's own lock for ever."""
+    """A tick callback that adds another callback would deadlock on PySyncObj's lock."""
     world = make()
     world.run()
     world.pass_time(0.5)
@@ -201,7 +201,7 @@ def test_e4_nobody_registers_a_tick_callback(make: MakeWorld) -> None:
 
 
 async def test_c10_an_observer_that_raises_does_not_spoil_an_election(tmp_path: Path) -> None:
-    """In the library a leader without its no-op is left, with a KeyError every tick (r24)."""
+    """PySyncObj is left with a leader that has no no-op and raises KeyError in every tick (r24)."""
     address = free_addresses(1)[0]
     machine = ListMachine()
     complaints: list[object] = []
@@ -227,7 +227,7 @@ async def test_c10_an_observer_that_raises_does_not_spoil_an_election(tmp_path: 
 
 
 async def test_d1_a_pickle_from_a_stranger_is_not_run(tmp_path: Path) -> None:
-    """One frame of the library's protocol was remote code execution (d12)."""
+    """In PySyncObj's protocol, a single frame allowed remote code execution (d12)."""
     import struct
     import zlib
 
@@ -241,7 +241,7 @@ async def test_d1_a_pickle_from_a_stranger_is_not_run(tmp_path: Path) -> None:
         host, port = address.rsplit(":", 1)
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(struct.pack("i", len(bomb)) + bomb)
-        assert await reader.read() == b""  # cut off without a word
+        assert await reader.read() == b""  # closed without a reply
         writer.close()
         assert not proof.exists()
     finally:

@@ -1,4 +1,4 @@
-"""What others may see of a running node: its disk, a snapshot on its way, its timer."""
+"""Tests what a Raft node reports about its disk, incoming snapshots, timer and members."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MakeWorld:
 
 
 def shell_of(world: World) -> Consensus:
-    """What stands around the core in a real node."""
+    """Wraps the world's core in a `Consensus`, as in a real node."""
     shell = Consensus(world.core.config, ListMachine(), lambda *role: None)
     shell._core = world.core
     return shell
 
 
-def test_a_node_that_has_not_started_is_not_ill(make: MakeWorld) -> None:
+def test_a_node_that_has_not_started_is_healthy(make: MakeWorld) -> None:
     shell = Consensus(make().core.config, ListMachine(), lambda *role: None)
     assert health_of(shell) == Health()
 
 
-def test_a_full_disk_is_seen_until_it_has_space(make: MakeWorld) -> None:
+def test_a_full_disk_is_reported_until_it_has_space(make: MakeWorld) -> None:
     world = make()
     shell = shell_of(world)
     for is_full in (False, True, False):
@@ -44,7 +44,7 @@ def test_a_full_disk_is_seen_until_it_has_space(make: MakeWorld) -> None:
         assert health_of(shell).disk_is_full is is_full
 
 
-def test_a_disk_that_owes_an_answer_is_seen(make: MakeWorld) -> None:
+def test_a_stalled_disk_is_reported(make: MakeWorld) -> None:
     world = make()
     shell = shell_of(world)
     world.connect("b:1", "c:1")
@@ -57,7 +57,7 @@ def test_a_disk_that_owes_an_answer_is_seen(make: MakeWorld) -> None:
     assert health.disk_silent_ms > health.disk_stall_ms == world.core.config.disk_stall_ms
 
 
-async def test_a_snapshot_on_its_way_is_seen(tmp_path: Path) -> None:
+async def test_an_incoming_snapshot_is_reported(tmp_path: Path) -> None:
     async with running(tmp_path, 3, **SMALL) as cluster:
         await cluster.commit(*entries(0, 5))
         leader = await cluster.leader()
@@ -80,7 +80,7 @@ async def test_a_snapshot_on_its_way_is_seen(tmp_path: Path) -> None:
         await until(lambda: not health_of(node.consensus).snapshot_is_arriving)
 
 
-async def test_a_timer_tells_when_it_was_due(tmp_path: Path) -> None:
+async def test_the_timer_reports_when_it_was_due(tmp_path: Path) -> None:
     async with running(tmp_path, 1, **SMALL) as cluster:
         late_s: list[float] = []
         began_s = time.monotonic()
@@ -91,7 +91,7 @@ async def test_a_timer_tells_when_it_was_due(tmp_path: Path) -> None:
         assert all(-0.01 < late <= time.monotonic() - began_s for late in late_s)
 
 
-async def test_the_members_that_are_applied_have_the_folders_of_this_life(tmp_path: Path) -> None:
+async def test_applied_members_have_the_folder_ids_of_this_incarnation(tmp_path: Path) -> None:
     def folders(cluster: Any) -> set[frozenset[str]]:
         found = [applied_members(node.consensus).members for node in cluster.nodes]
         return {frozenset(member.folder for member in members) for members in found}

@@ -1,4 +1,4 @@
-"""A long log whose old entries are in scratch files serves followers and restarts as any other."""
+"""Tests that followers and restarts work when old log entries are spilled to scratch files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What keeps a node from starting: each refusal is one clear line and leaves the disk as it was."""
+"""Tests that a node that cannot start gives a one-line reason and leaves its disk unchanged."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def test_a_corrupt_journal_refuses_to_start(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("host", ["a..b", "x" * 70])
 async def test_a_name_that_cannot_be_resolved_is_refused(tmp_path: Path, host: str) -> None:
-    """The task that dials this member would die of it, without a word."""
+    """Otherwise the task that dials this member would crash silently."""
     config = ConsensusConfig("127.0.0.1:1", "127.0.0.1:1", (f"{host}:2",), tmp_path / "d")
     assert "is not a host name" in await refusal(config)
 

@@ -1,6 +1,6 @@
-"""Guards whose loss shows on one node, each played with and without it.
+"""Tests the guards whose absence shows on a single node, each switched on and off.
 
-Together with the schedules on whole clusters this covers every name in GUARDS, as test_tidy checks.
+Together with the interleavings of whole clusters, this covers all GUARDS, as test_tidy checks.
 """
 
 from __future__ import annotations
@@ -62,8 +62,8 @@ def proposing(world: World, *entries: bytes) -> list[tuple[ProposalOutcome, obje
 # The switch itself ------------------------------------------------------------------------------
 
 
-def test_no_setting_reaches_the_switch() -> None:
-    """Only what builds its own ConsensusConfig can name a guard: tests and simulations."""
+def test_no_setting_can_disable_a_guard() -> None:
+    """Only tests and simulations, which build their own ConsensusConfig, can disable a guard."""
     assert not [name for name in Settings.__struct_fields__ if "guard" in name]
     product = [*(ROOT / "cluster").rglob("*.py"), *(ROOT / "quorate").rglob("*.py")]
     users = {
@@ -74,8 +74,8 @@ def test_no_setting_reaches_the_switch() -> None:
     assert users == {("cluster", "consensus")}
 
 
-def test_every_guard_is_asked_somewhere() -> None:
-    """A name without a question would be a guard that cannot be lost."""
+def test_every_guard_is_checked_somewhere() -> None:
+    """If no code checked a guard's name, switching the guard off would have no effect."""
     asked = set()
     for path in (ROOT / "cluster" / "consensus").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
@@ -89,7 +89,7 @@ def test_every_guard_is_asked_somewhere() -> None:
     assert asked == set(GUARDS)
 
 
-def test_all_guards_hold_unless_somebody_says_otherwise() -> None:
+def test_all_guards_are_on_by_default() -> None:
     default = next(f.default for f in fields(ConsensusConfig) if f.name == "disabled_guards")
     assert default == frozenset()
     assert all(ALL_ON.on(name) for name in GUARDS)
@@ -117,7 +117,7 @@ def test_c1_a_poisoned_entry_does_not_halt_the_cluster(make: MakeWorld, guarded:
 
 @guarded_or_not
 def test_a11_a_callback_that_raises_applies_nothing_twice(make: MakeWorld, guarded: bool) -> None:
-    """The library calls back between applying and counting what is applied (r07)."""
+    """PySyncObj runs the callback after applying an entry, but before counting it (r07)."""
     world = make(*off(guarded, "a11_callbacks_outside"), peers=())
     world.run()
 
@@ -175,7 +175,7 @@ def test_aba_a_removed_entrys_write_counts_for_nothing(guarded: bool) -> None:
 def test_c4_an_installing_follower_keeps_its_leader(
     make: MakeWorld, guarded: bool, tmp_path: Path
 ) -> None:
-    """It answers nothing for longer than the leader waits for its quorum."""
+    """During the install, the follower is silent for longer than the leader's quorum timeout."""
     world = make(*off(guarded, "c4_install_alive"), entries=[command("x", 2, 1)], term=1)
     world.win_election("b:1")
     world.acknowledge("b:1", world.journal.last_index)
@@ -188,7 +188,7 @@ def test_c4_an_installing_follower_keeps_its_leader(
     world.receive("b:1", SnapshotReply(world.engine.term, seq, index, size))
     world.pass_time(2.0)
     assert (world.engine.role() is Role.LEADER) is guarded
-    world.pass_time(INSTALL_GRACE_S)  # silent for so long it is cut off, or dead
+    world.pass_time(INSTALL_GRACE_S)  # Silent for this long, it is partitioned or dead.
     assert world.engine.role() is not Role.LEADER
 
 
@@ -230,12 +230,12 @@ def test_c6_a_proposal_that_never_commits_ends_as_unknown(make: MakeWorld, guard
         world.pass_time(0.05)
     assert world.engine.role() is Role.LEADER
     assert ended == ([(ProposalOutcome.UNKNOWN, "timed out")] if guarded else [])
-    world.acknowledge("b:1", 3)  # it commits after all: nobody is told twice
+    world.acknowledge("b:1", 3)  # The entry commits after all, but the callback runs only once.
     assert len(ended) == 1
 
 
 @guarded_or_not
-def test_disk_stall_a_leader_with_a_hanging_disk_makes_way(make: MakeWorld, guarded: bool) -> None:
+def test_disk_stall_a_leader_with_a_hung_disk_steps_down(make: MakeWorld, guarded: bool) -> None:
     world = make(*off(guarded, "disk_stall"))
     world.win_election("b:1")
     world.disk.held = True
@@ -270,7 +270,7 @@ def test_c7_a_long_conflict_takes_one_round_trip_per_term(make: MakeWorld, guard
 
 
 @guarded_or_not
-def test_c3_an_old_candidate_and_an_old_leader_are_told(make: MakeWorld, guarded: bool) -> None:
+def test_c3_a_leader_of_an_old_term_is_told_the_higher_term(make: MakeWorld, guarded: bool) -> None:
     world = make(*off(guarded, "c3_higher_term"), term=5)
     world.connect("b:1")
     assert world.append("b:1", 3, (1, 0)) == ([HigherTerm(5)] if guarded else [])
@@ -283,7 +283,7 @@ def test_c3_an_old_candidate_and_an_old_leader_are_told(make: MakeWorld, guarded
 async def test_c11_a_transfer_waits_for_the_target_and_holds_the_intake(
     make: MakeWorld, guarded: bool
 ) -> None:
-    """Under load the target is never level at the instant of asking."""
+    """Under load, the target has never fully caught up when the transfer is requested."""
     world = make(*off(guarded, "c11_transfer_waits"))
     world.win_election("b:1")
     proposing(world, b"x")
@@ -293,7 +293,7 @@ async def test_c11_a_transfer_waits_for_the_target_and_holds_the_intake(
     assert (TimeoutNow(1) in world.sent_to("b:1")) is not guarded
     last = world.journal.last_index
     ended = proposing(world, b"y")
-    assert (world.journal.last_index == last) is guarded  # it waits for whoever leads next
+    assert (world.journal.last_index == last) is guarded  # The proposal waits for the next leader.
     world.acknowledge("b:1", world.journal.last_index)
     while TimeoutNow(1) not in world.sent_to("b:1"):
         await asyncio.sleep(0)
@@ -344,7 +344,7 @@ async def test_the_intake_stays_open_for_a_target_that_is_far_behind(make: MakeW
         proposing(world, b"%d" % number)
     world.acknowledge("c:1", world.journal.last_index)
     task = asyncio.create_task(transfer_leadership(world.core, world.run, "b:1", 60_000))
-    await asyncio.sleep(0.02)  # it looks again and again, and nothing changes
+    await asyncio.sleep(0.02)  # The transfer polls several times without progress.
     assert world.core.intake_open
     with pytest.raises(TransferError, match="already running"):
         await transfer_leadership(world.core, world.run, "c:1", 60_000)
@@ -356,7 +356,7 @@ async def test_the_intake_stays_open_for_a_target_that_is_far_behind(make: MakeW
 
 
 async def test_leadership_goes_to_a_member_that_answers(make: MakeWorld) -> None:
-    """A paused process is connected still, and level with all others in an idle cluster."""
+    """A paused process is still connected, and in an idle cluster its log is up to date."""
     world = make()
     world.win_election("b:1", "c:1")
     for peer in ("b:1", "c:1"):
@@ -370,7 +370,7 @@ async def test_leadership_goes_to_a_member_that_answers(make: MakeWorld) -> None
 
 
 def test_the_library_would_call_back_inside_of_apply() -> None:
-    """What `a11_callbacks_outside` prevents, seen from the queue itself."""
+    """Shows what the guard `a11_callbacks_outside` prevents, on the proposal queue alone."""
     config = ConsensusConfig("a:1", "a:1", (), Path())
     for guards, expected in ((ALL_ON, []), (Guards(["a11_callbacks_outside"]), [1])):
         proposals = Proposals(config, guards, Counters())

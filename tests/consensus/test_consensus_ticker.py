@@ -1,4 +1,4 @@
-"""When a node looks at its clock by itself: seldom while nothing happens, and never too late."""
+"""Tests that a Raft node's timer fires rarely while the node is idle, and never too late."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from consensus_world import World, command
 from cluster.consensus.raft_node import Ticker, idle_sleep_s
 
 OFTEN_S = 0.01
-LONGEST_S = 0.3 / 4  # of the shortest election timeout, 300 ms
+LONGEST_S = 0.3 / 4  # a quarter of the shortest election timeout, 300 ms
 BASE = [(b"\x00one", 2, 1)]
 Make = Any
 
@@ -33,7 +33,7 @@ def following(make: Make) -> World:
     return world
 
 
-def test_a_follower_rests_until_it_may_have_to_campaign(make: Make) -> None:
+def test_a_follower_sleeps_until_it_may_have_to_campaign(make: Make) -> None:
     world = following(make)
     assert rest(world) == pytest.approx(LONGEST_S)
     while world.engine.deadline - world.now > 0.04:
@@ -41,13 +41,13 @@ def test_a_follower_rests_until_it_may_have_to_campaign(make: Make) -> None:
     assert rest(world) == pytest.approx(world.engine.deadline - world.now)
 
 
-def test_who_lost_its_leader_does_not_rest(make: Make) -> None:
+def test_a_follower_that_lost_its_leader_does_not_sleep(make: Make) -> None:
     world = following(make)
     world.disconnect("b:1")
     assert rest(world) == 0.0
 
 
-def test_a_leader_rests_until_its_next_heartbeat(make: Make) -> None:
+def test_a_leader_sleeps_until_its_next_heartbeat(make: Make) -> None:
     world: World = make(entries=BASE, term=1)
     world.win_election("b:1")
     world.acknowledge("b:1", world.journal.last_index)
@@ -61,7 +61,7 @@ def test_a_leader_rests_until_its_next_heartbeat(make: Make) -> None:
     assert world.sent_to("b:1")
 
 
-def test_who_has_work_does_not_rest(make: Make) -> None:
+def test_a_leader_with_pending_proposals_or_reads_does_not_sleep(make: Make) -> None:
     world: World = make(entries=BASE, term=1)
     world.win_election("b:1")
     world.acknowledge("b:1", world.journal.last_index)
@@ -76,7 +76,7 @@ def test_who_has_work_does_not_rest(make: Make) -> None:
     assert rest(world) == 0.0
 
 
-def test_who_waits_for_its_disk_does_not_rest(make: Make) -> None:
+def test_a_node_that_waits_for_its_disk_does_not_sleep(make: Make) -> None:
     world = following(make)
     world.disk.held = True
     world.append("b:1", 1, (2, 1), command("two", 3, 1), seq=2)
@@ -89,7 +89,7 @@ def test_who_waits_for_its_disk_does_not_rest(make: Make) -> None:
 
 
 class FakeLoop:
-    """Keeps what is planned."""
+    """Records the timers that are scheduled and cancelled."""
 
     def __init__(self) -> None:
         self.planned: list[float] = []
@@ -103,10 +103,10 @@ class FakeLoop:
         self.cancelled += 1
 
 
-def test_what_arrives_may_bring_the_timer_forward(
+def test_a_network_event_can_bring_the_timer_forward(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A follower that rests loses its leader's connection: its campaign must not wait."""
+    """When a sleeping follower loses the connection to its leader, its campaign must not wait."""
     world, loop = following(make), FakeLoop()
     monkeypatch.setattr(asyncio, "get_running_loop", lambda: loop)
     ticker = Ticker(cast(Any, SimpleNamespace(timer_s=OFTEN_S)), lambda: None)
@@ -132,6 +132,6 @@ def test_a_deadline_that_passes_during_a_tick_does_not_skip_the_pre_vote(
     assert (world.engine.term, world.core.counters.prevotes_started) == (1, 1)
 
 
-def test_a_long_election_timeout_does_not_make_a_rest_look_like_a_stall(make: Make) -> None:
+def test_a_long_election_timeout_does_not_make_sleep_look_like_a_stall(make: Make) -> None:
     world = following(lambda **more: make(election_min_ms=5_000, election_max_ms=6_000, **more))
     assert rest(world) == pytest.approx(0.2)

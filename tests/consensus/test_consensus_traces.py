@@ -1,7 +1,7 @@
-"""The classical traces: figures of the Raft paper, and the faults that pysyncobj once had.
+"""Tests the scenarios in the figures of the Raft paper, and bugs that PySyncObj once had.
 
-Each is played on real cores over links that deliver in the order the trace needs. Entry i of the
-paper is entry i + 1 here: a log begins behind index 1.
+Each runs on real cores, over links that deliver in the order that the scenario needs. Entry i of
+the paper is entry i + 1 here, because the first real entry has index 2.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def test_figure_7_every_follower_ends_with_the_leaders_log(make: MakeNet) -> Non
     leader = net.elect("g")
     assert leader.term == 8
     voters = {x.id[0] for x in net.nodes.values() if x.journal.getVotedForNodeId() == "g:1"}
-    assert voters == {"a", "b", "e", "f", "g"}  # c and d have more than the candidate
+    assert voters == {"a", "b", "e", "f", "g"}  # The logs of c and d are ahead of the candidate's.
     for node in net.nodes.values():
         assert node.terms == digits("11144556668"), node.id
         assert node.journal.durable_index == 12
@@ -56,7 +56,7 @@ def test_figure_7_every_follower_ends_with_the_leaders_log(make: MakeNet) -> Non
 
 
 def replicate_an_old_entry_to_a_majority(net: Net) -> None:
-    """Figure 8 (c): a leads term 4; its entry 3 of term 2 reaches b and c, its own no-op nobody."""
+    """Figure 8 (c): a leads term 4, and sends b and c entry 3 of term 2 but not its own no-op."""
     a, majority = net["a"], ("b", "c")
     net.now += 1.0
     for node in net.nodes.values():
@@ -83,7 +83,7 @@ def replicate_an_old_entry_to_a_majority(net: Net) -> None:
 def test_figure_8_an_entry_of_an_old_term_is_not_committed_by_counting(
     make: MakeNet, guarded: bool
 ) -> None:
-    """(d): e overwrites it."""
+    """Figure 8 (d): node e overwrites the entry."""
     disabled = () if guarded else ("own_term_commit",)
     net = make(
         5,
@@ -112,7 +112,7 @@ def test_figure_8_an_entry_of_an_old_term_is_not_committed_by_counting(
 
 
 def test_figure_8_an_entry_of_the_own_term_commits_all_before_it(make: MakeNet) -> None:
-    """(e): with an entry of term 4 on a majority, e cannot be elected any more."""
+    """Figure 8 (e): once a majority has an entry of term 4, node e cannot be elected."""
     net = make(
         5,
         logs={"a": [1, 2], "b": [1], "c": [1], "d": [1], "e": [1, 3]},
@@ -181,7 +181,7 @@ def test_pysyncobj_166_the_commit_index_never_goes_back(make: MakeNet) -> None:
 
 
 def test_pysyncobj_167_the_match_index_never_goes_back(make: MakeNet) -> None:
-    """Answers from before and after a lost connection, the oldest last."""
+    """Replies arrive from before and after a lost connection."""
     net = make(3, append_entries_max=1)
     a = net.elect("a")
     net.hold("ba")
@@ -205,7 +205,7 @@ def test_pysyncobj_167_the_match_index_never_goes_back(make: MakeNet) -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_what_a_leader_counts_is_on_the_followers_disk(make: MakeNet, seed: int) -> None:
-    """Random delivery, resets and slow disks: match indexes are true and never fall in a term."""
+    """With random delivery, resets and slow disks, match indexes are correct and never fall."""
     import random
 
     chance = random.Random(seed)

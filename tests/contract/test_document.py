@@ -1,5 +1,4 @@
-"""Strangers' tools take /openapi.json at its word: requests made from it, right and wrong ones, and
-what the node makes of them."""
+"""Tests a node with valid and invalid requests that Schemathesis generates from /openapi.json."""
 
 from __future__ import annotations
 
@@ -23,24 +22,25 @@ from hypothesis.internal.conjecture import providers  # noqa: E402
 
 EXAMPLES = 2  # of each kind for each operation
 LEFT_OUT = {
-    "/v1/workers/stream",  # no plain request
-    "/v1/access/init",  # after it all others would need a key
-    "/v1/stats/stream",  # has no end
-    "/v1/cluster/log/entries",  # nor has this
-    "/v1/sign-on/{name}",  # would ask whatever issuer another one has said
-    "/v1/tenants/{name}/encryption",  # nodes have to know a key of the tenant's own
-    "/v1/access/return",  # only an issuer knows what to ask it
-    *("/v1/cells/join", "/v1/cells/sync"),  # only another cell knows what to send
+    "/v1/workers/stream",  # a WebSocket
+    "/v1/access/init",  # Afterwards, every other request would need an API key.
+    "/v1/stats/stream",  # an endless stream
+    "/v1/cluster/log/entries",  # an endless stream
+    "/v1/sign-on/{name}",  # would contact an issuer that a generated request has configured
+    "/v1/tenants/{name}/encryption",  # The nodes must be configured with the tenant's key.
+    "/v1/access/return",  # Only an issuer can send a valid request.
+    *("/v1/cells/join", "/v1/cells/sync"),  # Only another cell can send a valid request.
     *("/v1/cells/{name}/member", "/v1/cells/{name}/reservation"),
-    "/v1/channels/{name}/test",  # would send requests to wherever another one has said
+    "/v1/channels/{name}/test",  # would contact an address that a generated request has configured
 }
-# What no schema says: a language of its own, the clock, what is stored, the order of two values.
+# Fields whose validity no schema can express: it depends on a syntax such as cron, the clock,
+# stored data or the order of two values.
 BEYOND = re.compile(
     r"/(schedule|cron_expression|timezone|from|to|at|anchor|run_at|expires_at|start_at|end_at|after"
     r"|rate|burst|probe_seconds|each|calendars|windows|blackouts|country|exchange|subdivision|years|cursor"
     r"|minimum|notify|total_timeout_seconds|max_seconds)(/|$)"
 )
-# A template holds what will be a request, with gaps.
+# These fields of a template contain a request with placeholders.
 OF_TEMPLATES = re.compile(r"^/(job|workflow|parameters)(/|$)")
 BEYOND_TEXTS = (
     *("a time zone applies only to minimums", "a lease must last"),
@@ -60,15 +60,15 @@ TAKEN = {200, 201, 202, 204, 207, 404, 409, 412, 429}
 REFUSED = ["400", "403", "404", "405", "409", "412", "413", "415", "422"]
 CONFIG = {
     "checks": {
-        "positive_data_acceptance": {"enabled": False},  # `_is_taken` knows more
-        # Of a batch the wrong jobs are refused, each by itself.
+        "positive_data_acceptance": {"enabled": False},  # `_is_taken` checks this instead.
+        # A batch answers 207, and refuses each invalid job separately.
         "negative_data_rejection": {"expected-statuses": [*REFUSED, "207"]},
     }
 }
 
 
 PLAIN = {"type", "title", "description"}
-# Schemathesis gives up on a schedule with all its fields. Other routes examine these ones.
+# Schemathesis cannot generate a schedule with all its fields. Other routes cover these fields.
 NOT_IN_SCHEDULES = (
     "description",
     "metadata",
@@ -115,7 +115,7 @@ def _operations(url: str) -> Iterator[Any]:
 
 
 def _has_rules(operation: Any) -> bool:
-    """Whether a request can be wrong; the tool would look for one for long."""
+    """Returns whether a request can be invalid. If not, Schemathesis would search for long."""
     names = [name.definition["schema"] for name in operation.path_parameters]
     return bool(operation.body or operation.query) or any(rule.keys() - PLAIN for rule in names)
 
@@ -157,13 +157,13 @@ def _found(url: str, *, also_invalid: bool) -> list[str]:
 
 
 async def _nobody(self: Resolver, host: str) -> list[str]:
-    """In place of the network: members that the document makes up are called by nobody."""
+    """Replaces name resolution, so that the node never connects to a generated member address."""
     raise OSError(f"{host} is made up")
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("also_invalid", [False, pytest.param(True, marks=pytest.mark.nightly)])
-async def test_the_node_does_what_the_document_says(
+async def test_the_node_conforms_to_its_openapi_document(
     also_invalid: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Generating invalid requests is slow, and `tests/conformance` sends many in every run."""

@@ -1,4 +1,4 @@
-"""The servers that other tests rely on: what was committed outlives kill -9."""
+"""Tests that the database servers of other tests start empty and keep commits after kill -9."""
 
 from __future__ import annotations
 

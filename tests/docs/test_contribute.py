@@ -1,5 +1,4 @@
-"""The recipe of `contribute.md`, followed to the letter: its files and lines make a new resource
-type."""
+"""Tests that the files and lines in the recipe of `contribute.md` add a working resource type."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ PAGE = (ROOT / "docs/understand/contribute.md").read_text(encoding="utf-8")
 RESOURCE_TYPE = Path(__file__).with_name("resource_type")
 FILE = re.compile(r"\[`(\S+)`\]\(\.\./\.\./tests/docs/resource_type/\1\)")
 LINE = re.compile(r"^\| `(\S+\.py)` \| `(.+)` \|$", re.MULTILINE)
-# Before which line those of the page go, by their first word.
+# Maps the first word of each line in the page to the source line before which it is inserted.
 PLACES = {
     '"snippets",': '    "upgrade_restore_clock_commands",',
     "from": "from .resources.workers",

@@ -1,4 +1,4 @@
-"""Every relative link in the manual leads to a file that is there, and to a heading in it."""
+"""Tests that every relative link in the manual points to an existing file and heading."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ HEADING = re.compile(r"^#{1,6} (.+)$", re.MULTILINE)
 
 
 def anchor(heading: str) -> str:
-    """As GitHub makes it: the text of links, lower case, spaces as hyphens, no punctuation."""
+    """Returns GitHub's anchor: link texts only, lower case, hyphens for spaces, no punctuation."""
     text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", heading).strip().lower()
     return re.sub(r"[^\w\- ]", "", text).replace(" ", "-")
 
 
 @cache
 def anchors(page: Path) -> set[str]:
-    """Those of a heading that comes again have a number behind them."""
+    """Returns the page's anchors. A repeated heading gets a numeric suffix."""
     found: set[str] = set()
     for heading in HEADING.findall(FENCED.sub("", page.read_text(encoding="utf-8"))):
         name, times = anchor(heading), 0

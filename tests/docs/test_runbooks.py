@@ -1,4 +1,4 @@
-"""The manual says what the product says: commands, settings, log lines, problem codes, metrics."""
+"""Tests that the manual's commands, settings, log lines, problem codes and metrics exist."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ PAGES = [
     # test_tutorials.py really runs the commands of single-node.md.
     *sorted(page for page in (ROOT / "docs" / "run").glob("*.md") if page.stem != "single-node"),
 ]
-# The file that nodes are started with, as the pages call it, and one that is like it.
+# The path of the node's settings file in the manual, and an example file to use in its place.
 CONFIG, EXAMPLE = "/etc/quorate/node.toml", str(ROOT / "config" / "production.toml")
-# Where a row of the table of symptoms quotes what is printed.
+# Matches the rows of the table of symptoms that quote the log or stderr.
 SAID = re.compile(r"^\| (?:log|stderr) \| (.*) \| \[", re.MULTILINE)
 QUOTED = re.compile(r"`([^`]+)`")
 METRIC = re.compile(r"`((?:quorate|clock|queue|job|jobs|schedule|workers|raft)_[a-z_]+)`")
@@ -43,23 +43,23 @@ SERVERS = (["python", "node.py"], ["quorate", "node"])
 
 
 def shell(page: str) -> list[str]:
-    """The lines of all blocks of shell; one that ends in a backslash goes on in the next."""
+    """Returns the lines of all shell blocks, with continuation lines joined."""
     blocks = re.findall(r"^ *```sh\n(.*?)```", page, re.DOTALL | re.MULTILINE)
     whole = [re.sub(r"\\\n\s*", "", block) for block in blocks]
     return [line.strip() for block in whole for line in block.splitlines()]
 
 
 def commands(page: str) -> list[str]:
-    """What stands in a block of shell, or in a line of text, as a whole command. What follows
-    `quorate node` is a matter of settings."""
+    """Returns the `quorate` commands in shell blocks and inline code. `refused_flags` checks
+    `quorate node` instead."""
     spoken = QUOTED.findall(re.sub(r"```.*?```", "", page, flags=re.DOTALL))
     found = [line for line in [*shell(page), *spoken] if line.startswith("quorate ")]
     return [line for line in found if not re.search(r"^quorate node|--help$", line)]
 
 
 def refused_flags(page: str) -> list[str]:
-    """Why a node would not take what the page's shell lines give it: behind the server's name, or
-    behind the `--` of a restore, with the variables that were exported before."""
+    """Returns the errors in the node flags of the page's shell lines. Flags follow the server's
+    name or the `--` of a restore, and are loaded with the variables exported earlier."""
     environ: dict[str, str] = {}
     found = []
     for line in shell(page):
@@ -87,18 +87,18 @@ def sources() -> list[str]:
 
 @cache
 def texts(source: str) -> list[str]:
-    """Its strings; the pieces of f-strings one by one."""
+    """Returns the source's string constants, including each literal part of an f-string."""
     constants = (node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Constant))
     return [constant.value for constant in constants if isinstance(constant.value, str)]
 
 
 def is_in_the_product(text: str) -> bool:
-    """Only what has its longest word is looked through: parsing everything takes seconds."""
+    """Parses only the files that contain the text's longest word, as parsing all takes seconds."""
     word = max(text.split(), key=len)
     return any(text in each for source in sources() if word in source for each in texts(source))
 
 
-def test_every_runbook_stands_in_the_table_of_symptoms() -> None:
+def test_every_runbook_is_linked_from_the_table_of_symptoms() -> None:
     table, *runbooks = RUNBOOKS.read_text(encoding="utf-8").split("\n## ")
     names = [runbook.partition("\n")[0] for runbook in runbooks]
     assert len(names) > 7
@@ -106,7 +106,7 @@ def test_every_runbook_stands_in_the_table_of_symptoms() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_commands_are_understood(page: Path) -> None:
+def test_the_commands_of_a_page_parse(page: Path) -> None:
     parser = build_parser()
     for line in commands(page.read_text(encoding="utf-8")):
         words = shlex.split(line, comments=True)[1:]
@@ -119,7 +119,7 @@ def test_commands_are_understood(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_a_node_takes_the_settings_that_it_is_given(page: Path) -> None:
+def test_a_node_accepts_the_settings_of_a_page(page: Path) -> None:
     assert refused_flags(page.read_text(encoding="utf-8")) == []
 
 
@@ -134,7 +134,7 @@ def test_settings_that_a_node_refuses_are_found() -> None:
     assert "needs --cluster-secret" in refused
 
 
-def test_what_is_said_to_be_logged_is_logged() -> None:
+def test_quoted_log_messages_exist_in_the_source() -> None:
     said = [QUOTED.findall(row) for row in SAID.findall(RUNBOOKS.read_text(encoding="utf-8"))]
     assert len(said) > 4
     assert [text for row in said for text in row if not is_in_the_product(text)] == []
@@ -158,7 +158,7 @@ async def test_codes_and_metrics_exist() -> None:
     assert [name for name in sorted(names) if not re.search(rf"^# TYPE {name} ", text, re.M)] == []
 
 
-def test_a_command_that_is_not_there_is_found() -> None:
+def test_an_unknown_command_is_detected() -> None:
     page = "```sh\nquorate jobs vanish 1\n```\nor `quorate stats`, `mount`"
     assert commands(page) == ["quorate jobs vanish 1", "quorate stats"]
     with pytest.raises(SystemExit):

@@ -1,4 +1,4 @@
-"""The site builds without a broken link or anchor, and its reference is complete."""
+"""Tests that the site builds without a broken link or anchor, and has a complete reference."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Real processes: few, slow, and judged by their outcome."""
+"""End-to-end tests, which run real processes. They are few and slow, and check outcomes."""

@@ -1,4 +1,4 @@
-"""Functions of the end-to-end tests that call other tasks."""
+"""Durable functions that call other tasks, for the end-to-end tests."""
 
 from __future__ import annotations
 

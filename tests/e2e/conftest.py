@@ -20,7 +20,7 @@ import pytest
 from chaos.live.processes import ROOT, LocalCluster, NodeChild
 from quorate import Client
 
-# A stalled leader keeps its office for five seconds. A killed leader is replaced at once, because
+# A stalled leader stays in office for five seconds. A killed leader is replaced at once, because
 # its connections close.
 FLAGS = ["--worker-reconnect-grace-seconds", "0.5"]
 FLAGS += ["--election-min-ms", "5000", "--election-max-ms", "6000"]
@@ -56,7 +56,7 @@ def quick_processes(forked: None) -> None:
 
 @pytest.fixture
 def flags() -> list[str]:
-    """Of every node; a module or a test may have others."""
+    """The flags of every node. A module or a test may override this fixture."""
     return FLAGS
 
 
@@ -76,7 +76,7 @@ async def client(cluster: LocalCluster) -> AsyncIterator[Client]:
 async def submitting(
     client: Client, name: str, pause_s: float = 0.0, **options: Any
 ) -> AsyncIterator[list[str]]:
-    """Jobs are submitted all the time; every one that was acknowledged is in the list."""
+    """Submits jobs continuously, and yields the growing list of acknowledged job ids."""
     ids: list[str] = []
 
     async def go_on() -> None:
@@ -91,8 +91,8 @@ async def submitting(
 
 
 async def go_into(cluster: LocalCluster, folder: Path, part: int, steps: int) -> None:
-    """Opens this part of the work, and returns when half of its `steps` have begun. So the other
-    half is yet to come when the next fault does, however fast the machine is."""
+    """Unblocks this part of the work, and returns when half of its `steps` have begun. The other
+    half is then still to come at the next fault, however fast the machine is."""
     (folder / f"part-{part}").touch()
     executions, goal = folder / "executions", part * steps + steps // 2
 
@@ -115,7 +115,7 @@ async def make_leader(cluster: LocalCluster, node: NodeChild) -> None:
 
 
 async def output_of(*command: str) -> str:
-    """What a program prints, which must end well."""
+    """Runs a program that must succeed, and returns its standard output."""
     process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE, cwd=ROOT)
     try:
         out, err = await process.communicate()

@@ -1,4 +1,4 @@
-"""Durable functions of the end-to-end tests; each run of a step is written down."""
+"""Durable functions for the end-to-end tests. Each execution of a step is recorded in a file."""
 
 from __future__ import annotations
 

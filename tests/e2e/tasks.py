@@ -20,7 +20,7 @@ def record(line: str) -> None:
 
 
 async def is_open(part: int) -> None:
-    """Returns once the test has opened this part of the work, see `go_into`."""
+    """Waits until the test has unblocked this part of the work with `go_into`."""
     gate = Path(os.environ["E2E_FOLDER"], f"part-{part}")
     while not gate.exists():  # noqa: ASYNC110 -- nobody tells
         await asyncio.sleep(0.01)

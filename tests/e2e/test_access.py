@@ -1,4 +1,4 @@
-"""Keys on real processes: what is revoked is revoked on every node."""
+"""Tests that a revoked API key is refused by every node of a real cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 CLIENTS = 50
 
 
-async def test_a_key_that_is_revoked_under_load_writes_nothing_after_the_answer(
+async def test_a_key_revoked_under_load_writes_nothing_after_the_revocation(
     cluster: LocalCluster,
 ) -> None:
     loop = asyncio.get_running_loop()

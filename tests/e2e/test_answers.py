@@ -1,4 +1,4 @@
-"""Between a question and its answer the leader dies, and so does the worker that waits."""
+"""Tests that a question survives the death of the leader and of the worker that waits for it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_people_are_asked_once_and_their_answer_arrives(
         told = await hook.next()
 
         (message,) = (await client.jobs.list(queue="notifications")).items
-        await client.handle(message.id).wait(60)  # else the next leader sends it again
+        await client.handle(message.id).wait(60)  # Otherwise the next leader sends it again.
         leader = await cluster.leader()
         await leader.kill()
         await first.kill()

@@ -1,4 +1,4 @@
-"""Backups of a running cluster, and new clusters of real processes that begin with them."""
+"""Tests backups of a running cluster, and their restore into a new cluster of real processes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LATER = 3_600.0
 
 
 async def offline(*arguments: str) -> dict[str, Any]:
-    """`python -m cluster.backup`, which must succeed."""
+    """Runs `python -m cluster.backup`, which must succeed, and returns its JSON output."""
     told: dict[str, Any] = json.loads(
         await output_of(sys.executable, "-m", "cluster.backup", *arguments)
     )
@@ -31,14 +31,14 @@ async def offline(*arguments: str) -> dict[str, Any]:
 
 
 async def restored(cluster: LocalCluster, backup: Path | str, *more: str) -> dict[str, Any]:
-    """Every node's folder made from the backup, with the flags that its command has."""
-    flags = [node.argv[2:] for node in cluster.nodes]  # behind the interpreter and the program
+    """Restores the backup into every node's folder, with that node's own flags."""
+    flags = [node.argv[2:] for node in cluster.nodes]  # without the interpreter and the program
     restores = (offline("restore", str(backup), *more, "--", *each) for each in flags)
     return (await asyncio.gather(*restores))[-1]
 
 
 async def fill(cluster: LocalCluster, client: Client) -> dict[str, str]:
-    """Jobs of every kind; a name for each that a test wants to see again."""
+    """Creates jobs in several states and a schedule. Returns the ids of some jobs by label."""
     await cluster.worker("w1", TASKS, slots=4)
     done = await client.submit("quick", "done")
     assert await done.result(timeout=60) == "done"
@@ -66,8 +66,8 @@ def files_of(folders: list[Path]) -> dict[Path, bytes]:
 
 
 async def began_anew(lost: LocalCluster, places: list[Path]) -> None:
-    """The mistake that a lost cluster invites: its nodes are started with empty folders. They have
-    its name, and leave its backups alone."""
+    """Makes a likely mistake after a loss: restarts the nodes with empty folders. The new cluster
+    has the old one's name, and must not touch its backups."""
     for node in lost.nodes:
         shutil.rmtree(node.data)
     before = files_of(places)
@@ -82,7 +82,7 @@ async def began_anew(lost: LocalCluster, places: list[Path]) -> None:
     assert files_of(places) == before
 
 
-async def test_a_new_cluster_begins_with_all_that_the_old_one_had(tmp_path: Path) -> None:
+async def test_a_restored_cluster_has_the_backups_jobs_and_schedules(tmp_path: Path) -> None:
     backup = tmp_path / "backup.tar"
     async with (
         LocalCluster(tmp_path / "old", flags=FLAGS) as old,
@@ -105,7 +105,7 @@ async def test_a_new_cluster_begins_with_all_that_the_old_one_had(tmp_path: Path
         assert (again.status, again.attempt, again.failures) == ("pending", 1, 1)
         assert (await client.schedules.get("nightly")).next_run is not None
         assert (await insist(new, "GET", f"/v1/jobs/{late.id}"))[0] == 404
-        # It is a cluster like any other: it elects, commits, runs, and gives numbers of its own.
+        # The restored cluster elects a leader, runs jobs, and does not reuse lost job ids.
         fresh = await client.submit("quick", "fresh")
         assert int(fresh.id) > int(late.id) + 100_000
         await new.worker("w2", TASKS, slots=4)
@@ -117,7 +117,7 @@ async def test_a_new_cluster_begins_with_all_that_the_old_one_had(tmp_path: Path
         assert await client.jobs.get(ids["last"]) == before["last"]
 
 
-async def test_a_restore_goes_on_from_a_backup_to_any_later_moment(tmp_path: Path) -> None:
+async def test_a_point_in_time_restore_stops_at_the_given_index(tmp_path: Path) -> None:
     backup_folder, store = tmp_path / "shelf", tmp_path / "store"
     keeping = [*FLAGS, "--backup-folder", str(backup_folder), "--backup-every-seconds", "3600"]
     keeping += ["--backup-store", f"file://{store}", "--backup-store-seconds", "1"]
@@ -133,7 +133,7 @@ async def test_a_restore_goes_on_from_a_backup_to_any_later_moment(tmp_path: Pat
         wanted = await client.submit("quick", "wanted", delay=LATER)
         leader = await old.leader()
         index = (await old.get("/v1/cluster", leader))["applied_index"]
-        # What somebody wishes undone: it comes after the moment that is restored.
+        # These changes come after the restore point, so the restore must drop them.
         await client.jobs.cancel(wanted.id)
         unwanted = await client.submit("quick", "unwanted", delay=LATER)
         last = (await old.get("/v1/cluster", leader))["applied_index"]

@@ -1,4 +1,4 @@
-"""A node that must not start says why in one line, names the fix, and changes nothing."""
+"""Tests that a node that cannot start says why, without a traceback, and changes nothing."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def test_a_corrupted_journal_is_refused_and_left_alone(tmp_path: Path) -> 
         await node.kill()
         segment = max(node.data.glob("journal/*.seg"))
         content = bytearray(segment.read_bytes())
-        written = len(content.rstrip(b"\0"))  # behind it is space that was taken in advance
+        written = len(content.rstrip(b"\0"))  # The rest is preallocated space.
         content[written // 3] ^= 0xFF
         segment.write_bytes(content)
         await node.start()
@@ -92,7 +92,7 @@ async def test_a_corrupted_journal_is_refused_and_left_alone(tmp_path: Path) -> 
         assert segment.read_bytes() == bytes(content)
 
 
-async def test_a_node_that_waits_to_be_let_in_can_be_stopped(tmp_path: Path) -> None:
+async def test_a_node_that_waits_to_join_can_be_stopped(tmp_path: Path) -> None:
     nobody = f"127.0.0.1:{free_ports(1)[0]}"
     process = await asyncio.create_subprocess_exec(
         sys.executable, str(ROOT / "node.py"), *addresses(),

@@ -1,4 +1,4 @@
-"""A worker that reaches the cluster through one address only, and never the leader's own."""
+"""Tests a worker that can reach the cluster only through a proxy to one node."""
 
 from __future__ import annotations
 

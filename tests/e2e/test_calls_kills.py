@@ -1,4 +1,4 @@
-"""Calls of other tasks, while workers and leaders die: each is one job, and is undone once."""
+"""Tests that each `ctx.call` creates one job and is undone once, while workers and leaders die."""
 
 from __future__ import annotations
 

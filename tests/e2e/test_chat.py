@@ -1,4 +1,4 @@
-"""What a job sends while it runs reaches every reader once, though the leader is killed."""
+"""Tests that a job's live output reaches every reader once, although the leader is killed."""
 
 from __future__ import annotations
 

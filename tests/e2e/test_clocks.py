@@ -1,4 +1,4 @@
-"""Clocks that are wrong, on three real processes: nothing fires early, the cluster goes on."""
+"""Tests that wrong clocks on a real cluster make nothing fire early and do not stop the cluster."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def shift(node: NodeChild, off_ms: int) -> None:
 
 
 async def clock_is(cluster: LocalCluster, node: NodeChild, **fields: Any) -> Mapping[str, Any]:
-    """The node's own account of its clock, once it has these fields."""
+    """Waits until the node's clock status has these field values, and returns the status."""
     found: dict[str, Any] = {}
 
     async def so() -> bool:
@@ -78,7 +78,7 @@ async def test_a_leader_whose_clock_jumps_is_not_followed(
         return "the wall clock jumped" in leader.log_text()
 
     await cluster.until(is_told, "the log to tell it")
-    # Time runs on as before: what is due in a second is done, what is due in half an hour waits.
+    # The cluster's time is unaffected: a job due in a second runs, and one due in 30 minutes waits.
     soon = await client.submit("quick", "two", delay=1)
     assert await soon.result(60) == "two"
     assert (await later.job()).status == "pending"
@@ -158,10 +158,10 @@ async def test_clocks_that_are_all_wrong_for_seconds_change_nothing(
 
 
 @soon_followed
-async def test_a_whole_cluster_that_wakes_up_later_goes_on(
+async def test_a_cluster_whose_clocks_all_jump_forward_follows_them_after_a_wait(
     cluster: LocalCluster, client: Client
 ) -> None:
-    """Virtual machines that were resumed together: it cannot be told from a wrong time server."""
+    """As when virtual machines resume together, which looks the same as a wrong time server."""
     await cluster.worker("w", "tests.e2e.tasks:app")
     later = await client.submit("quick", "four", delay=1_800)
     shift_all(cluster, HOUR_MS)
@@ -171,7 +171,7 @@ async def test_a_whole_cluster_that_wakes_up_later_goes_on(
 
 
 @soon_followed
-async def test_time_that_ran_ahead_comes_back_by_itself(
+async def test_the_cluster_time_is_set_back_when_the_clocks_are_corrected(
     cluster: LocalCluster, client: Client
 ) -> None:
     await client.schedules.put("nightly", "quick", every="1d", payload="night")
@@ -180,7 +180,7 @@ async def test_time_that_ran_ahead_comes_back_by_itself(
     shift_all(cluster, 3 * DAY_MS)
 
     async def is_planned_for(moment: datetime | None) -> bool:
-        """None: for another one."""
+        """With None, checks that the next run is later than it was first planned."""
         found = await next_run(client)
         return found == moment if moment else found > planned
 
@@ -192,7 +192,7 @@ async def test_time_that_ran_ahead_comes_back_by_itself(
     assert [job.status for job in jobs] == ["pending", "pending"]
     due = [job.scheduled_at for job in jobs]
     assert all(each is not None and each < planned for each in due)
-    # The cluster works on, and nothing runs twice.
+    # The cluster keeps running jobs.
     await cluster.worker("w", "tests.e2e.tasks:app")
     soon = await client.submit("quick", "three", delay=1)
     assert await soon.result(60) == "three"
@@ -201,7 +201,7 @@ async def test_time_that_ran_ahead_comes_back_by_itself(
 async def test_an_operator_sets_back_the_time_of_data_from_another_year(
     cluster: LocalCluster, client: Client
 ) -> None:
-    """Nobody saw these clocks jump: all nodes were down when they were put right."""
+    """No node saw the clocks jump, because all nodes were down when they were corrected."""
 
     async def restart(off_ms: int) -> None:
         await asyncio.gather(*(node.stop() for node in cluster.nodes))

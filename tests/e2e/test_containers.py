@@ -1,5 +1,5 @@
-"""A job in a real container, followed by whoever is there. Needs Docker or Podman at DOCKER_HOST,
-and an image with Python there: QUORATE_TEST_IMAGE, else python:3.13-slim."""
+"""Tests jobs in real containers. They need Docker or Podman at DOCKER_HOST, and an image with
+Python there: QUORATE_TEST_IMAGE, or else python:3.13-slim."""
 
 from __future__ import annotations
 

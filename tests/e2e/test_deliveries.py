@@ -1,4 +1,4 @@
-"""What others deliver, and events, while leaders are killed: each starts its job once."""
+"""Tests that each incoming webhook and event starts its jobs once, while leaders are killed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SECRET = "what only the sender knows"
 
 
 def delivery(number: int) -> tuple[str, bytes, dict[str, str]]:
-    """Signed anew each time, as senders do."""
+    """Returns a webhook request with a fresh signature, as real senders do for each retry."""
     body = json.dumps({"id": f"evt_{number}", "type": "paid", "number": number}).encode()
     signed = f"{time.time():.0f}.".encode() + body
     digest = hmac.new(SECRET.encode(), signed, "sha256").hexdigest()
@@ -41,7 +41,7 @@ def event(number: int) -> tuple[str, bytes, dict[str, str]]:
     return f"events/paid:{number}", body, {"Idempotency-Key": f"event {number}"}
 
 
-async def test_each_starts_its_job_once_while_leaders_die(cluster: LocalCluster) -> None:
+async def test_each_webhook_and_event_starts_its_jobs_once(cluster: LocalCluster) -> None:
     for path, body in (
         ("hooks/shop", {"sender": "stripe", "secret": SECRET, "job": {"name": "delivered"}}),
         ("rules/book", {"event": "paid:*", "job": {"name": "book"}}),
@@ -52,7 +52,7 @@ async def test_each_starts_its_job_once_while_leaders_die(cluster: LocalCluster)
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=3)) as web:
 
         async def send(say: Callable[[int], tuple[str, bytes, Mapping[str, str]]], n: int) -> None:
-            """Until some node says 200, and some times once more."""
+            """Retries until a node answers 200. Every fourth request is then sent again."""
             oks = 0
             while oks < 1 + (n % 4 == 0):
                 path, body, headers = say(n)
@@ -91,7 +91,7 @@ async def reached(left: list[int], count: int) -> bool:
 
 
 async def started(cluster: LocalCluster) -> Counter[tuple[str, int]]:
-    """How many jobs there are, by task and number."""
+    """Counts the jobs by task name and number."""
     found, cursor = Counter[tuple[str, int]](), ""
     while True:
         page: dict[str, Any] = await cluster.get(f"/v1/jobs?limit=500{cursor}")

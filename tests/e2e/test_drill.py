@@ -1,4 +1,4 @@
-"""`quorate drill` as an operator runs it, against a node, with real workers that are killed."""
+"""Tests `quorate drill` against a node, with real workers that the drill kills."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 ROOT = Path(__file__).parents[2]
 
 
-async def test_the_loss_of_a_worker_is_rehearsed_and_nothing_stays(tmp_path: Path) -> None:
+async def test_the_worker_loss_drill_passes_and_cleans_up(tmp_path: Path) -> None:
     async with local_node(worker_reconnect_grace_seconds=0.2) as url, Client(url) as client:
         others = [await client.submit("nobody", n) for n in range(20)]
         flags = ("--nodes", url, "--jobs", "200", "--report", str(tmp_path))
@@ -36,7 +36,7 @@ async def test_the_loss_of_a_worker_is_rehearsed_and_nothing_stays(tmp_path: Pat
 
 
 async def come_and_go(client: Client) -> None:
-    """Jobs that are cancelled, that die and that stay, some hundred a second."""
+    """Creates a few hundred jobs a second, which are cancelled, expire or stay pending."""
     while True:
         common = [JobRequest(name="theirs") for _ in range(8)]
         short = [JobRequest(name="short", queue_timeout_seconds=0.2) for _ in range(2)]

@@ -1,7 +1,7 @@
-"""A node goes on with the folder that an earlier release left, and restores its backup.
+"""Tests that a node starts on the data folder of an earlier release, and restores its backup.
 
-Each archive holds the data folder of a node of that feature level, a whole backup with the kept log
-that follows it, and what the node said of its jobs before it was stopped.
+Each archive holds the data folder of a node at that feature level, a full backup with the archived
+log that follows it, and the node's API responses about its jobs.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ async def assert_known(cluster: LocalCluster, jobs: dict[str, dict[str, Any]]) -
 
 
 @pytest.mark.parametrize("level", [4, 8])
-async def test_what_an_earlier_release_left_is_taken_over(level: int, tmp_path: Path) -> None:
+async def test_an_earlier_releases_data_folder_is_usable(level: int, tmp_path: Path) -> None:
     shutil.unpack_archive(RELEASES / f"level-{level}.tar.xz", tmp_path)
     facts = json.loads((tmp_path / "facts.json").read_text())
     raft, http = (f"127.0.0.1:{port}" for port in free_ports(2))
@@ -43,7 +43,7 @@ async def test_what_an_earlier_release_left_is_taken_over(level: int, tmp_path: 
 
 @pytest.mark.parametrize("level", [4, 8])
 async def test_the_backup_of_an_earlier_release_is_restored(level: int, tmp_path: Path) -> None:
-    """With the kept log, of which every entry has to lead to the digest that it led to then."""
+    """Each entry of the archived log must lead to the same digest as in the earlier release."""
     shutil.unpack_archive(RELEASES / f"level-{level}.tar.xz", tmp_path)
     facts = json.loads((tmp_path / "facts.json").read_text())
     shelf = tmp_path / "backups"

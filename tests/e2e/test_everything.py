@@ -1,6 +1,8 @@
-"""All at once: certificates, keys, tenants, encryption, limits, workflows, large outputs, backups,
-a balancer that hides the nodes, a leader that dies, a node that joins. What one feature gets wrong
-in front of another shows here, and in no test with one feature."""
+"""Tests many features together, to find bugs that no test of a single feature shows.
+
+It combines TLS, API keys, tenants, encryption, limits, workflows, large outputs, backups, a load
+balancer that hides the nodes, a leader that dies and a node that joins.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +32,12 @@ from tests.quorate.left_on_disk import pieces
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
-PLANTED = "planted"  # begins all that nobody may find on a disk
+PLANTED = "planted"  # marks data that must never be on a disk in plain text
 SMALL, LARGE = 60, 20
 
 
 class Secured(LocalCluster):
-    """Nodes with certificates, which ask for keys."""
+    """A cluster whose nodes use TLS and require API keys."""
 
     def __init__(self, folder: Path, flags: list[str], trusted: ssl.SSLContext, **more: Any):
         super().__init__(folder, flags=flags, **more)
@@ -60,7 +62,7 @@ def secure(node: NodeChild) -> NodeChild:
 
 @asynccontextmanager
 async def balancer(cluster: LocalCluster, trusted: ssl.SSLContext) -> AsyncIterator[str]:
-    """Gives each connection to the next node that runs, and speaks TLS with it."""
+    """A round-robin load balancer over the running nodes, to which it connects with TLS."""
     turns = itertools.count()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -117,7 +119,7 @@ def check_what_is_left(data: Path, ids: set[str]) -> None:
     assert not [name for name, text in pieces(data) if PLANTED.encode() in text]
 
 
-async def test_all_is_everywhere_and_nothing_can_be_read(tmp_path: Path) -> None:
+async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Path) -> None:
     places, data = loopback_places(4), tmp_path / "data"
     data.mkdir()
     ca = authority(tmp_path / "ca")
@@ -174,7 +176,7 @@ async def test_all_is_everywhere_and_nothing_can_be_read(tmp_path: Path) -> None
             await joined.start()
             await admin.members.add(joined.raft)
             await cluster.until(lambda: is_complete(cluster, dead), "the old leader", 60)
-            for part in ("-wal", ""):  # what it had comes back from the others
+            for part in ("-wal", ""):  # The node must fetch its history from the others.
                 os.truncate(dead.data / f"history.sqlite{part}", 0)
             ids = {handle.id for handle in handles}
             for node in cluster.nodes:

@@ -1,4 +1,4 @@
-"""What the README shows runs as shown."""
+"""Tests that the demo and the sidecar example run as the README shows."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from chaos.live.processes import ROOT, Child, LocalCluster, free_ports
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
 
-async def test_the_demo_holds_all_its_checks(
+async def test_the_demo_passes_all_its_checks(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code = await demo.run(tmp_path / "d")

@@ -1,4 +1,4 @@
-"""kill -9 and SIGSTOP on real processes: nothing acknowledged is lost, nothing completes twice."""
+"""Tests that kill -9 and SIGSTOP lose no acknowledged job and complete no job twice."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def test_jobs_of_a_killed_worker_run_again_elsewhere(
     assert "lost" in {event.event for event in timeline}
     leader = await cluster.leader()
     await leader.kill()
-    first, second = await client.jobs.logs(held[-1])  # of what the leader alone had heard
+    first, second = await client.jobs.logs(held[-1])  # Only the killed leader had the live log.
     assert first.text.startswith("attempt 1\n[worker ")
     assert second.text == "attempt 2"
 
@@ -68,7 +68,7 @@ async def test_jobs_of_a_killed_worker_run_again_elsewhere(
 async def test_a_late_answer_of_a_lost_worker_is_refused(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
-    """The job ends when the test says so: not before its worker sleeps, and then with another."""
+    """The job waits for a file, which the test creates once another worker has taken it over."""
     sleeper = await cluster.worker("sleeper", TASKS, slots=1, env={"E2E_FOLDER": str(tmp_path)})
     handle = await client.submit("gated", str(tmp_path / "gate"))
 

@@ -1,4 +1,4 @@
-"""All machines are replaced one by one, then the leader dies: workers and clients go on."""
+"""Tests that workers and clients keep working after all nodes are replaced and the leader dies."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ async def run_a_job_on_each_worker(client: Client) -> None:
 
 
 async def replace_all(cluster: LocalCluster, *address_lists: list[str]) -> list[NodeChild]:
-    """One after the other, by an operator who knows where the machines are. A client needs about a
-    second to discover a member, and a fast machine replaces all three in less. So an old node stops
-    only when each of the clients' `address_lists` has its successor, and no worker is stalled."""
+    """Replaces the nodes one by one, through an operator's client. A client needs about a second to
+    discover a member, and a fast machine replaces all three in less. So an old node stops only when
+    each of the clients' `address_lists` has its successor, and no worker is stalled."""
     first = list(cluster.nodes)
     for old in first:
         heir = await newcomer(cluster)
@@ -41,7 +41,7 @@ async def replace_all(cluster: LocalCluster, *address_lists: list[str]) -> list[
     return cluster.nodes[len(first) :]
 
 
-async def test_workers_and_clients_outlive_all_machines_that_they_were_told_of(
+async def test_workers_and_clients_survive_the_replacement_of_all_their_configured_nodes(
     cluster: LocalCluster, client: Client
 ) -> None:
     for protocol in QUEUES:

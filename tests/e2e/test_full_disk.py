@@ -1,4 +1,4 @@
-"""A file system that fills up under a cluster of real processes, and empties again."""
+"""Tests a cluster of real processes on a file system that fills up and then has space again."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def failed(command: list[str]) -> bool:
 
 
 def fill(path: Path) -> None:
-    """Takes all that is left but a little for the logs of the processes."""
+    """Fills the file system, except for 2 MiB for the logs of the processes."""
     free = shutil.disk_usage(path.parent).free
     with path.open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, free - (2 << 20))
 
 
-async def test_a_full_cluster_says_so_and_goes_on_when_there_is_space(small_disk: Path) -> None:
+async def test_a_cluster_reports_a_full_disk_and_recovers_with_space(small_disk: Path) -> None:
     async with LocalCluster(small_disk, flags=FLAGS) as cluster:
         filler = small_disk / "filler"
         fill(filler)

@@ -1,4 +1,4 @@
-"""Durable functions go on where they were, whoever dies: only what a worker was in is repeated."""
+"""Tests that durable functions resume after crashes, and repeat only the interrupted steps."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def flags() -> list[str]:
     return SHORT_TTL
 
 
-async def test_only_steps_that_a_lost_worker_was_in_run_twice(
+async def test_only_steps_interrupted_by_a_lost_worker_run_twice(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     async def worker(name: str) -> Child:
@@ -51,7 +51,7 @@ async def test_only_steps_that_a_lost_worker_was_in_run_twice(
     await leader.kill()
     await go_into(cluster, tmp_path, 3, JOBS * PART)
     await leader.start()
-    stalled = workers[0]  # a worker stands still until it is given up, and registers anew
+    stalled = workers[0]  # a worker stalls until it is declared lost, and registers again
     stalled.signal(signal.SIGSTOP)
     await cluster.until(is_given_up, "the end of a worker that stands still")
     stalled.signal(signal.SIGCONT)
@@ -64,7 +64,7 @@ async def test_only_steps_that_a_lost_worker_was_in_run_twice(
     results = [await job.result(timeout=90) for job in jobs]
     assert results == [sum(range(STEPS)) + 1] * JOBS
 
-    attempts = defaultdict[str, list[str]](list)  # by step, in which it was run
+    attempts = defaultdict[str, list[str]](list)  # for each step, the attempts that ran it
     keys = defaultdict[str, set[str]](set)
     for line in (tmp_path / "executions").read_text().splitlines():
         step, attempt, key = line.split()
@@ -72,7 +72,7 @@ async def test_only_steps_that_a_lost_worker_was_in_run_twice(
         keys[step].add(key)
     assert len(attempts) == JOBS * STEPS
     assert {len(each) for each in keys.values()} == {1}
-    # An attempt that is lost was in one step of each branch at most.
+    # A lost attempt was running at most one step in each of the two branches.
     cut_off = Counter(
         (step.split(":")[0], attempt) for step, tried in attempts.items() for attempt in tried[:-1]
     )

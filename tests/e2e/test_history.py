@@ -1,5 +1,5 @@
-"""Finished jobs stay readable, with their results, when every node is killed right after, and come
-to nodes that never saw them end."""
+"""Tests that finished jobs and their results survive the death of all nodes, and that a new or
+damaged node fetches them from its peers."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.e2e.conftest import FLAGS, TASKS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
-# Each half writes more journal than the tail of 32 MiB that nodes keep for others. Once a snapshot
-# covers the first half, whoever joins later gets that snapshot instead of the log.
+# Each half writes more than the 32 MiB of journal that nodes keep for lagging peers. Once a
+# snapshot covers the first half, a node that joins gets that snapshot instead of the log.
 JOBS = 2_000
 BATCH = 100
 TEXT = "x" * 18_000
@@ -49,7 +49,7 @@ async def test_finished_jobs_survive_snapshots_and_the_death_of_all_nodes(tmp_pa
             view = await client.jobs.get(job_id)
             assert (view.status, view.output, view.attempt) == ("completed", TEXT, 1)
 
-        # So has a node that joins now, and one whose file is damaged, each from the others.
+        # A new node and a node with a damaged file both fetch the history from the others.
         leader = await cluster.leader()
         damaged = next(node for node in cluster.nodes if node is not leader)
         await damaged.kill()
@@ -84,7 +84,7 @@ async def run_half(cluster: LocalCluster, client: Client) -> list[str]:
 
 
 async def is_complete(cluster: LocalCluster, node: NodeChild) -> bool:
-    """Once its replica is up to date: before that nothing may be known to lack."""
+    """Returns whether the node has caught up and has no gaps. It may not know of gaps earlier."""
     leader, asked = await cluster.leader(), await cluster.get("/v1/cluster", node)
     index = (await cluster.get("/v1/cluster", leader))["commit_index"]
     shown = await cluster.get("/v1/cluster/history", node)
@@ -92,7 +92,7 @@ async def is_complete(cluster: LocalCluster, node: NodeChild) -> bool:
 
 
 async def digest_of(cluster: LocalCluster, node: NodeChild, ids: list[str]) -> str:
-    """Of all jobs as one node tells them by itself; they must be those."""
+    """Returns a hash of all jobs that the node lists locally, which must be exactly `ids`."""
     found: list[dict[str, object]] = []
     cursor = ""
     while True:

@@ -1,4 +1,5 @@
-"""The scheduler lab's exercises as a student types them: one node, two workers, plain routes."""
+"""Tests the scheduler lab's exercises on one node with two workers, through the routes without
+/v1."""
 
 from __future__ import annotations
 
@@ -73,7 +74,7 @@ async def test_exercise_2_a_delayed_job_waits_for_its_time(lab: Lab) -> None:
     assert job["started_at"] >= job["scheduled_at"]
 
 
-async def test_exercise_3_a_cron_job_tells_its_next_run(lab: Lab) -> None:
+async def test_exercise_3_a_cron_job_reports_its_next_run(lab: Lab) -> None:
     job_id = await lab.submit(
         job_type="backup", execution_time_ms=10, fail_rate=0, cron_expression="*/5 * * * *"
     )

@@ -1,4 +1,4 @@
-"""The lab's requests as its students type them into a shell: curl, and jq behind it."""
+"""Tests the lab's requests as its students type them into a shell, with curl and jq."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ REPORT = """curl -s -w '%{http_code}' -X POST http://localhost:8000/v1/jobs \\
 
 
 class Shell:
-    """Where the students type: `localhost:8000` is the test's own node."""
+    """Runs shell lines, with `localhost:8000` replaced by the address of the test's node."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
@@ -97,7 +97,7 @@ async def test_jobs_of_the_first_exercises_run(shell: Shell) -> None:
     assert (await shell.becomes(first["id"], "completed"))["attempt"] == 1
     ran = await shell.becomes(delayed["id"], "completed")
     assert ran["started_at"] >= delayed["scheduled_at"]
-    # It may wait a minute for its last attempt, which the fourth exercise does with less.
+    # The last attempt may be a minute away. `test_lab.py` waits for a shorter series of retries.
     assert 1 <= (await shell.job(flaky))["attempt"] <= 6
     stats = await shell.json("curl -s http://localhost:8000/stats")
     assert stats["queue_length"] <= 1
@@ -116,7 +116,7 @@ async def test_a_long_job_moves_when_its_worker_is_killed(shell: Shell) -> None:
     assert "lost" in moved["error_message"]
 
 
-async def test_recurring_jobs_tell_their_next_run(shell: Shell) -> None:
+async def test_recurring_jobs_report_their_next_run(shell: Shell) -> None:
     job = await shell.json(CRON)
     assert (job["job_type"], job["name"]) == ("recurring", "cron")
     assert job["next_run"].endswith(":00.000Z")
@@ -126,7 +126,7 @@ async def test_recurring_jobs_tell_their_next_run(shell: Shell) -> None:
     assert report["job_id"]
 
 
-async def test_a_worker_in_another_language_says_how_it_ended(shell: Shell) -> None:
+async def test_a_worker_written_with_curl_can_fail_and_complete_a_job(shell: Shell) -> None:
     base = "http://localhost:8000/v1"
     submit = f"""curl -s {base}/jobs -d '{{"name": "report", "retry": {{"base_seconds": 0.1}}}}'"""
     job_id = await shell.run(f"{submit} | jq -r .job_id")

@@ -1,4 +1,4 @@
-"""One backup, restored twice on the same machines: nothing of one life gets into the next."""
+"""Tests that incarnations restored from one backup on the same machines fence each other off."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SCHEDULE = "/v1/schedules/nightly"
 
 
 async def begin(cluster: LocalCluster, backup: Path, nodes: list[NodeChild]) -> None:
-    """A new life, on some of the nodes."""
+    """Starts a new incarnation from the backup, on the given nodes."""
     for node in nodes:
         shutil.rmtree(node.data)
     await asyncio.gather(*(offline("restore", str(backup), "--", *n.argv[2:]) for n in nodes))
@@ -36,7 +36,7 @@ async def submit(cluster: LocalCluster, count: int) -> None:
 
 
 async def takes_the_job(cluster: LocalCluster) -> dict[str, Any]:
-    """A worker in any language: registers, polls, and has an attempt to report."""
+    """Registers a worker over HTTP and polls for the job. Returns the ids of the attempt."""
     spec = {"name": "by-hand", "slots": 1, "queues": ["*"], "tasks": ["charge"]}
     worker = (await insist(cluster, "POST", "/v1/workers", json=spec))[1]["worker_id"]
     path = f"/v1/workers/{worker}/poll"
@@ -50,7 +50,7 @@ async def change(cluster: LocalCluster, payload: str, version: str = "") -> tupl
     return await insist(cluster, "PUT", SCHEDULE, json=body, headers=headers)
 
 
-async def test_nothing_of_one_life_passes_for_a_part_of_the_next(tmp_path: Path) -> None:
+async def test_old_incarnations_reports_and_nodes_are_refused(tmp_path: Path) -> None:
     backup = tmp_path / "backup.tar"
     async with LocalCluster(tmp_path, flags=FLAGS) as cluster:
         await insist(cluster, "POST", "/v1/jobs", json={"name": "charge"})

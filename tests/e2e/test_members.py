@@ -1,4 +1,4 @@
-"""Members of a running cluster of real processes: added, removed, replaced, under load."""
+"""Tests adding, removing and replacing members of a real cluster under load."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
 
 async def newcomer(cluster: LocalCluster) -> NodeChild:
-    """One more node, started and waiting to be let in."""
+    """Starts one more node, which waits to be added to the cluster."""
     place = loopback_places(1, ())[0]
     peers = [node.raft for node in cluster.nodes if node.is_running]
     number = len(cluster.nodes) + 1
@@ -32,7 +32,7 @@ async def reads_all(node: NodeChild, ids: list[str]) -> bool:
     return all(item.ok for item in items)
 
 
-async def test_a_cluster_grows_shrinks_and_loses_its_leader_on_purpose(
+async def test_a_member_is_added_and_the_leader_is_removed_under_load(
     cluster: LocalCluster, client: Client
 ) -> None:
     first = [node.raft for node in cluster.nodes]
@@ -65,11 +65,11 @@ async def test_a_dead_node_is_replaced(cluster: LocalCluster, client: Client) ->
     heir = await newcomer(cluster)
     async with submitting(client, "later", delay=3600) as ids:
         await client.members.replace(dead.raft, heir.raft)
-        await client.members.replace(dead.raft, heir.raft)  # does no harm
+        await client.members.replace(dead.raft, heir.raft)  # A repeat is harmless.
     alive = [node for node in cluster.nodes if node is not dead]
     assert await standings(client) == dict.fromkeys(sorted(n.raft for n in alive), "voter")
     second = next(node for node in alive if node is not heir)
-    await second.kill()  # the new one counts: two of three are a majority
+    await second.kill()  # The new member votes, so two of three are still a majority.
     await cluster.until(lambda: is_writable(client), "a leader among the two")
     assert await reads_all(heir, ids)
 
@@ -82,7 +82,7 @@ async def is_writable(client: Client) -> bool:
     return True
 
 
-async def test_a_second_change_waits_for_the_first(cluster: LocalCluster, client: Client) -> None:
+async def test_a_second_change_is_refused_meanwhile(cluster: LocalCluster, client: Client) -> None:
     absent, other = (f"127.0.0.1:{port}" for port in free_ports(2))
     await client.members.add(absent)  # never started, so it stays joining
     status, problem = await insist(

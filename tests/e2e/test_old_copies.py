@@ -1,5 +1,7 @@
-"""A data folder is put back from an old copy, as of a volume or a virtual machine, while another
-node is down: a majority has forgotten what it acknowledged, and one node still has it."""
+"""Tests a data folder that is restored from an old copy while another node is down.
+
+A majority has then forgotten writes that it acknowledged, and only one node still has them.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +32,10 @@ async def try_record_ack(cluster: LocalCluster, node: NodeChild) -> bool:
     return read_mark(FILES, node.data / "journal", COMMIT_MAGIC) >= told["commit_index"]
 
 
-async def test_who_still_has_what_the_others_lost_keeps_it(tmp_path: Path) -> None:
+async def test_a_node_keeps_the_entries_that_the_majority_has_lost(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, flags=FLAGS) as cluster:
-        # It leads all the time. A term that others had begun without the one that is away, they
-        # might begin once more, and nobody can tell two leaders of one term apart.
+        # `good` leads throughout. If a new term began while `away` was down, the forgetful majority
+        # could begin the same term again, and two leaders of one term cannot be told apart.
         good = await cluster.leader()
         away, old = (node for node in cluster.nodes if node is not good)
         await submit(cluster, 1)

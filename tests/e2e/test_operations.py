@@ -1,4 +1,4 @@
-"""Nodes that are told to stop: one after the other under load, then all at once; and a bundle."""
+"""Tests the graceful shutdown of nodes, under load and all at once, and the debug bundle."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 CLIENTS = 4
 
 
-async def test_nodes_end_when_they_are_told_to_and_nothing_is_lost(
+async def test_nodes_exit_cleanly_on_sigterm_and_lose_no_job(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     await cluster.worker("w1", TASKS, slots=50)
@@ -55,7 +55,7 @@ async def test_nodes_end_when_they_are_told_to_and_nothing_is_lost(
 
 
 @pytest.mark.parametrize("flags", [[*FLAGS, "--unready-seconds", "600"]], ids=["unready"])
-async def test_a_stopping_node_goes_on_until_load_balancers_know(cluster: LocalCluster) -> None:
+async def test_a_stopping_node_is_unready_but_still_serves(cluster: LocalCluster) -> None:
     leader = await cluster.leader()
     leader.signal(signal.SIGTERM)
 
@@ -73,7 +73,7 @@ async def test_a_stopping_node_goes_on_until_load_balancers_know(cluster: LocalC
 
 
 async def bundle(cluster: LocalCluster, target: Path) -> dict:
-    """As an operator takes one who knows a single node."""
+    """Collects a debug bundle through a single node's address, and returns its manifest."""
     alive = next(node for node in cluster.nodes if node.is_running)
     await quorate("debug", "bundle", str(target), "--nodes", alive.url)
     with tarfile.open(target) as tar:

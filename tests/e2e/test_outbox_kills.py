@@ -1,4 +1,5 @@
-"""Jobs commit with their orders, also while applications and relays die in the middle of them."""
+"""Tests that outbox jobs commit with their orders, even while applications and relays are
+killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A declared pipeline is backfilled on a real cluster, through the death of its leader."""
+"""Tests the backfill of a declared pipeline on a real cluster whose leader is killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks that use Django's ORM while PostgreSQL restarts: no job fails, no connection is left."""
+"""Tests that a PostgreSQL restart fails no task that uses Django's ORM, and leaks no connection."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SLOTS, JOBS = 4, 40
 
 
 def connections(server: PostgreSQL) -> int:
-    """Of clients, but for this one."""
+    """Counts the client connections, except the one that asks."""
     asked = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'"
     with server.connect() as link:
         return int(link.execute(asked).fetchone()[0]) - 1
@@ -27,7 +27,7 @@ def connections(server: PostgreSQL) -> int:
 
 @pytest.fixture
 def postgres() -> Iterator[PostgreSQL]:
-    """Of its own, as it is killed."""
+    """A separate server, because the test kills it."""
     pytest.importorskip("django")
     skip_without(PostgreSQL)
     with PostgreSQL() as server:
@@ -45,7 +45,7 @@ async def test_a_restart_of_the_database_costs_no_job_and_leaks_no_connection(
         worker = await cluster.worker("site", "tests.e2e.site_tasks:app", slots=SLOTS, env=env)
 
         async def ask() -> None:
-            # Queries of async functions have one thread: what breaks there is mended by a retry.
+            # Async tasks share one thread for queries. A broken connection there needs a retry.
             for name, retries in (("ask", 0), ("ask_elsewhere", 0), ("ask_async", 3)):
                 requests = [
                     JobRequest(name=name, payload=msgspec.Raw(b"%d" % number), max_retries=retries)

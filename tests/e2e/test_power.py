@@ -1,4 +1,4 @@
-"""A few losses of power; hours of them are `python -m chaos.live.power`."""
+"""Tests a few simulated power losses. For long runs, use `python -m chaos.live.power`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def needs_a_compiler() -> None:
 
 
 @pytest.mark.nightly
-async def test_nothing_that_was_told_is_lost_with_the_power(tmp_path: Path) -> None:
+async def test_nothing_acknowledged_is_lost_in_a_power_loss(tmp_path: Path) -> None:
     report = Report(SEED)
     async with recording(tmp_path) as (fork_server, log):
         for nodes in (1, 3):
@@ -33,7 +33,7 @@ async def test_nothing_that_was_told_is_lost_with_the_power(tmp_path: Path) -> N
     assert report.figures["jobs held against"] > 0
 
 
-async def test_a_node_that_does_not_sync_is_found_out(tmp_path: Path) -> None:
+async def test_a_node_that_does_not_sync_is_detected(tmp_path: Path) -> None:
     report = Report(SEED)
     async with recording(tmp_path) as (fork_server, log):
         await Lives(fork_server, log, 1, f"{SEED}", report, ["--no-fsync"]).live(0, losses=8)

@@ -1,4 +1,4 @@
-"""Power is lost right after a backup in a quiet moment: what was reported is there."""
+"""Tests that finished jobs and a backup survive a power loss right after the backup."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ JOBS = 20
 
 
 class Unlucky(Random):
-    """Of what was not synced nothing survives."""
+    """Always picks the first choice, so that no unsynced write survives."""
 
     def choice(self, seq: Sequence[T]) -> T:  # type: ignore[override]
         return seq[0]

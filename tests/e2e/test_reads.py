@@ -1,4 +1,5 @@
-"""Read levels on real processes: followers, a leader that was asleep, and no majority at all."""
+"""Tests read consistency levels on followers, on a paused or cut-off leader, and without a
+quorum."""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ async def read(cluster: LocalCluster, node: NodeChild, job_id: str, level: str) 
 
 
 async def read_at_last(cluster: LocalCluster, node: NodeChild, job_id: str) -> tuple[int, str]:
-    """What a linearizable read finds when there is a leader."""
+    """Repeats a linearizable read until the node no longer answers 503."""
     path = f"/v1/jobs/{job_id}?consistency=linearizable"
     status, answer = await insist(cluster, "GET", path, node)
     return status, answer["status"] if status == 200 else answer["code"]
@@ -50,7 +51,7 @@ async def read_at_last(cluster: LocalCluster, node: NodeChild, job_id: str) -> t
 async def test_every_node_reads_what_another_one_acknowledged(
     cluster: LocalCluster, client: Client
 ) -> None:
-    """A finished job lies in each node's own history, a little later on disk."""
+    """Each node reads a finished job from its own history, which reaches the disk a bit later."""
     await cluster.worker("w", TASKS, slots=8)
     for number in range(20):
         writer = cluster.nodes[number % 3]
@@ -66,8 +67,8 @@ async def test_every_node_reads_what_another_one_acknowledged(
 
 
 @quick_failover
-async def test_a_leader_that_slept_serves_nothing_it_missed(cluster: LocalCluster) -> None:
-    """It wakes up with the reads already in its socket, still believing that it leads."""
+async def test_a_paused_leader_serves_no_stale_read(cluster: LocalCluster) -> None:
+    """The old leader resumes with the reads already in its socket, and still believes it leads."""
     for _ in range(3):
         old = await cluster.leader()
         heir = next(node for node in cluster.nodes if node is not old)
@@ -96,8 +97,8 @@ async def another_leads(cluster: LocalCluster, node: NodeChild, old: NodeChild) 
 
 
 class Partition:
-    """Relays before every node's raft port. While `cut`, what would go to or come from one of the
-    nodes waits, and nobody is told."""
+    """Relays in front of every node's Raft port. After `cut()`, they silently hold back all traffic
+    to and from the victim."""
 
     def __init__(self, cluster: LocalCluster, victim: NodeChild) -> None:
         self._victim = victim
@@ -152,7 +153,7 @@ class Partition:
 
 
 async def test_a_leader_that_is_cut_off_serves_nothing_it_missed(tmp_path: Path) -> None:
-    """Its followers elect another one while it goes on believing; clients reach both."""
+    """The followers elect a new leader while the old one believes it leads. Clients reach both."""
     hasty = ["--heartbeat-ms", "40", "--election-min-ms", "150", "--election-max-ms", "300"]
     cluster = LocalCluster(tmp_path, flags=hasty)
     old, heir = cluster.nodes[:2]

@@ -69,7 +69,7 @@ class Run:
             await asyncio.sleep(0.05)
 
     async def abandon(self, task: asyncio.Task[Any]) -> None:
-        """The worker dies."""
+        """Simulates the death of the worker, and prepares the next attempt."""
         task.cancel()
         await asyncio.wait((task,))
         self.stub = ContextStub(attempt=self.stub.attempt + 1, after=self.stub)
@@ -135,7 +135,7 @@ async def test_a_pod_that_was_cleared_away_has_not_succeeded(run: Run) -> None:
 
 
 async def test_a_result_is_found_after_the_log_was_rotated(run: Run) -> None:
-    """The kubelet looks every 10 s for logs of more than 10 MiB."""
+    """Every 10 s, the kubelet rotates the logs that are larger than 10 MiB."""
     code = (
         "for n in range(50): print('old', n, flush=True)\n"
         "time.sleep(4); print(('x' * 9999 + '\\n') * 1200, flush=True)\n"

@@ -1,4 +1,4 @@
-"""A short round of `python -m chaos.live.restores`; hours of it are for nights."""
+"""Runs a short round of `python -m chaos.live.restores`. Long runs belong to the nightly tests."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ SEED = 1
 
 
 @pytest.mark.nightly
-async def test_restores_to_random_moments_have_what_clients_were_told(tmp_path: Path) -> None:
+async def test_restores_to_random_times_have_the_acknowledged_writes(tmp_path: Path) -> None:
     verdict = await run(tmp_path, SEED, seconds=1.0, moments=10)
     assert verdict.faults == [], str(verdict)
-    assert verdict.counts["jobs acknowledged"] >= 80  # each of two clusters waits for as many
+    assert verdict.counts["jobs acknowledged"] >= 80  # Each of the two clusters waits for half.
     assert verdict.counts["restores"] >= 10

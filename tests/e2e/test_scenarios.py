@@ -1,4 +1,4 @@
-"""A few seconds of `python -m chaos.live`; minutes and hours of its scenarios are for nights."""
+"""Runs a few seconds of `python -m chaos.live`. Long scenarios belong to the nightly tests."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ SEED = 1  # the leader is cut off, then a worker stalls
 
 
 @pytest.mark.nightly
-async def test_promises_hold_while_leaders_are_cut_off_and_workers_stall(tmp_path: Path) -> None:
+async def test_invariants_hold_when_leaders_are_cut_off_and_workers_stall(tmp_path: Path) -> None:
     verdict = await run(SCENARIO, SEED, 3.0, tmp_path)
     assert verdict.faults == [], str(verdict)
     assert verdict.strikes.total() >= 1
     history = verdict.history
-    assert history.told.submissions  # how many, is up to the machine
+    assert history.told.submissions  # The number depends on the machine's speed.
     assert history.told.runs
     assert any(recurrence.launched for recurrence in history.recurrences.values())
 
 
 @pytest.mark.nightly
 async def test_versions_are_linearizable_while_the_cluster_falls_apart(tmp_path: Path) -> None:
-    """With the mutant `old_state` it finds changes that a replaced leader lost."""
+    """With the mutant `old_state`, this scenario finds the changes that a replaced leader lost."""
     scenario = Scenario(
         about="Leaders are cut off or fall asleep; clients go on asking them.",
         faults=[
@@ -56,7 +56,7 @@ async def test_versions_are_linearizable_while_the_cluster_falls_apart(tmp_path:
     assert verdict.figures["registers judged"]
 
 
-async def test_a_node_whose_journal_rots_is_replaced_under_load(tmp_path: Path) -> None:
+async def test_a_node_with_a_corrupt_journal_is_replaced_under_load(tmp_path: Path) -> None:
     scenario = Scenario(
         about="A bit flips in a journal.",
         faults=[FaultPart("rot_journal", seconds=(0.0, 0.1))],

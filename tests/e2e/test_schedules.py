@@ -20,7 +20,7 @@ SECOND = timedelta(seconds=1)
 
 
 async def schedules(cluster: LocalCluster, *argv: str) -> list[dict[str, Any]]:
-    """What `quorate schedules ...` prints, a document a line."""
+    """Runs `quorate schedules ...`, and parses each line of its output as JSON."""
     out = await quorate("schedules", *argv, "--nodes", cluster.urls)
     return [json.loads(line) for line in out.splitlines()]
 
@@ -43,7 +43,7 @@ async def all_runs(client: Client, schedule_id: str) -> list[JobView]:
             return runs
 
 
-async def test_a_schedule_from_its_preview_to_its_end(
+async def test_the_lifecycle_of_a_schedule_from_preview_to_deletion(
     cluster: LocalCluster, client: Client
 ) -> None:
     await cluster.worker("w", TASKS, slots=16)
@@ -82,7 +82,7 @@ async def test_a_schedule_from_its_preview_to_its_end(
     assert {run.status for run in runs} == {"completed"}
     planned = sorted(run.nominal_at for run in runs if run.nominal_at is not None)
     assert len(planned) == len(runs) == (await client.schedules.get("tick")).run_count - 1
-    # Every second from the first to the last one, each once, also those of the failover.
+    # Every second has exactly one run, including the seconds of the failover.
     assert planned == [planned[0] + n * SECOND for n in range(len(planned))]
     for moment in (planned[0], planned[-1]):
         status, found = await insist(
@@ -103,7 +103,7 @@ async def test_a_schedule_from_its_preview_to_its_end(
     await client.schedules.delete("tick")
 
 
-async def test_an_overlap_is_left_out_and_seen(cluster: LocalCluster, client: Client) -> None:
+async def test_an_overlapping_run_is_skipped(cluster: LocalCluster, client: Client) -> None:
     await cluster.worker("w", TASKS, slots=16)
     await client.schedules.create("slow", every=0.5, id="crowd", payload=2.2)
 
@@ -135,7 +135,7 @@ async def test_a_newer_occurrence_stops_the_older_one(
     assert "cancelled_other" in {event.kind for event in await client.schedules.timeline("long")}
 
 
-async def test_a_range_is_made_up_for_once(cluster: LocalCluster, client: Client) -> None:
+async def test_a_backfill_runs_each_time_once(cluster: LocalCluster, client: Client) -> None:
     await cluster.worker("w", TASKS, slots=16)
     await client.schedules.create("quick", "* * * * *", id="minutely", payload="p", paused=True)
     end = datetime.now(UTC).replace(second=0, microsecond=0)

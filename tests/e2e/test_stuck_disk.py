@@ -1,4 +1,4 @@
-"""A leader's disk that hangs in the write of a lone job, for whose answer the event loop waits."""
+"""Tests a leader whose disk hangs in the write of a single job, for which the event loop waits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def test_a_leader_whose_disk_hangs_is_replaced_and_goes_on_answering(
             return len(ids) >= wanted
 
         async def is_told() -> bool:
-            """By the node itself, which does not stand still."""
+            """The node itself must report the disk, which shows that its event loop still runs."""
             status, answer = await cluster.request("GET", "/readyz", old)
             return status == 503 and "the disk has not answered" in str(answer)
 

@@ -1,4 +1,4 @@
-"""Real nodes that know each other by certificates alone, made with `quorate tls`."""
+"""Tests real nodes that authenticate each other only with certificates from `quorate tls`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def authority(folder: Path) -> Path:
 
 
 def issue(ca: Path, out: Path, *nodes: str) -> list[str]:
-    """The flags for a node with a certificate for these ids."""
+    """Issues a certificate for these node ids, and returns the flags that use it."""
     named = [part for node in nodes for part in ("--node", node)]
     assert main(["tls", "cert", "--ca", str(ca), "--out", str(out), *named]) == 0
     (certificate,) = (path for path in out.glob("*.crt") if path.name != "ca.crt")
@@ -72,7 +72,7 @@ async def serves(cluster: LocalCluster, node: NodeChild) -> bool:
     return False
 
 
-async def test_a_node_with_a_certificate_of_another_authority_stays_outside(
+async def test_a_node_with_a_certificate_of_another_authority_is_refused(
     tmp_path: Path,
 ) -> None:
     places = loopback_places(3)
@@ -80,7 +80,7 @@ async def test_a_node_with_a_certificate_of_another_authority_stays_outside(
     ids = [place.raft for place in places]
     good, bad = issue(ca, tmp_path / "good", *ids), issue(other, tmp_path / "bad", *ids)
     cluster = LocalCluster(tmp_path, flags=[*FLAGS, *good], places=places)
-    cluster.nodes[2].argv += bad  # the last one counts
+    cluster.nodes[2].argv += bad  # The later flags override the earlier ones.
     async with asyncio.timeout(90):
         try:
             await cluster.nodes[2].start()

@@ -1,4 +1,4 @@
-"""Leadership is handed over under load, again and again: no submission is lost or left in doubt."""
+"""Tests that repeated leadership transfers under load leave no submission lost or in doubt."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
         yield running
 
 
-async def test_transfers_under_load_lose_nothing_and_doubt_nothing(
+async def test_transfers_under_load_lose_nothing_and_leave_no_outcome_unknown(
     cluster: LocalCluster, client: Client
 ) -> None:
     await cluster.worker("w1", TASKS, slots=100)
@@ -38,7 +38,7 @@ async def test_transfers_under_load_lose_nothing_and_doubt_nothing(
     refused: list[str] = []
 
     async def submit(session: aiohttp.ClientSession, at: int) -> None:
-        """One try per job, at whichever node: what is refused must be refused for certain."""
+        """Tries each job once, on the nodes in turn. Every refusal must be definite."""
         while not stop.is_set():
             at += 1
             url = cluster.nodes[at % len(cluster.nodes)].url + "/v1/jobs"

@@ -1,4 +1,4 @@
-"""Two releases of real processes serve one cluster: up, down again, up, and then no way back."""
+"""Tests a rolling upgrade, a rollback, and that no rollback works after the feature level rises."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ pytestmark = [pytest.mark.e2e, pytest.mark.nightly, pytest.mark.timeout(180)]
 
 OLDER = ROOT / "chaos" / "live" / "programs" / "older_node.py"
 PAUSE_S = 0.05
-READY_S = 90.0  # a start is mostly imports, and machines of tests are busy
+READY_S = 90.0  # A start is mostly imports, and test machines are busy.
 
 
 def install(node: NodeChild, program: Path) -> None:
-    """What it is started with from now on."""
+    """Sets the program with which the node starts from now on."""
     at = next(at for at, word in enumerate(node.argv) if word in (str(NODE), str(OLDER)))
     node.argv[at] = str(program)
 
@@ -46,7 +46,7 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
         first, second, third = up.nodes
         async with submitting(client, "quick", PAUSE_S) as ids:
             await roll(up, first, NODE)
-            await roll(up, first, OLDER)  # the way back is open
+            await roll(up, first, OLDER)  # A rollback is still possible.
             for node in (first, second):
                 await roll(up, node, NODE)
             with pytest.raises(
@@ -90,7 +90,7 @@ def _completed(client: Client, count: int) -> Callable[[], Awaitable[bool]]:
 
 
 def _more(ids: list[str], count: int) -> Callable[[], Awaitable[bool]]:
-    """So many more are acknowledged than there are now."""
+    """Returns a condition that holds once `count` more jobs have been acknowledged."""
     wanted = len(ids) + count
 
     async def reached() -> bool:

@@ -21,7 +21,7 @@ PICTURES, ORDERS = 2_000, 100
 
 
 async def kill_leader(cluster: LocalCluster) -> None:
-    """And bring it back, so that the next one may be killed, too."""
+    """Kills the leader and restarts it, so that the next leader can be killed too."""
     leader = await cluster.leader()
     leader.signal(signal.SIGKILL)
     await leader.wait()

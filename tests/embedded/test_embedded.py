@@ -1,4 +1,4 @@
-"""`quorate.embedded`: node, client and worker, started and stopped together."""
+"""Tests that `quorate.embedded` starts and stops a node, a client and a worker together."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def application() -> Scheduler:
     return app
 
 
-async def test_it_begins_and_ends_with_its_host_and_keeps_its_addresses(tmp_path: Path) -> None:
+async def test_a_restarted_host_keeps_its_jobs_and_addresses(tmp_path: Path) -> None:
     app = application()
     async with embedded(app, data=tmp_path / "jobs") as first:
         await first.ready()
@@ -46,7 +46,7 @@ async def test_it_begins_and_ends_with_its_host_and_keeps_its_addresses(tmp_path
         assert await app.handle(job.id).result(30) == 8
 
 
-async def test_its_first_request_may_be_a_workflow(tmp_path: Path) -> None:
+async def test_the_first_request_may_submit_a_workflow(tmp_path: Path) -> None:
     app = application()
     flow = app.workflow("order")
 
@@ -63,8 +63,8 @@ async def test_its_first_request_may_be_a_workflow(tmp_path: Path) -> None:
     assert view.status == "completed"
 
 
-async def test_the_next_process_carries_the_node_when_the_first_one_ends(tmp_path: Path) -> None:
-    """Two in one process: the lock is each one's own."""
+async def test_a_second_host_takes_over_the_node_when_the_first_ends(tmp_path: Path) -> None:
+    """Both hosts can be in one process, because each opens the lock separately."""
     one, other = application(), application()
     first = embedded(other, data=tmp_path, worker=False)
     await first.__aenter__()
@@ -92,7 +92,7 @@ async def test_a_host_learns_why_its_node_ended(tmp_path: Path) -> None:
         assert running.failure == why
 
 
-def test_hosts_that_block_have_it_on_a_thread(tmp_path: Path) -> None:
+def test_a_sync_host_runs_the_node_on_a_thread(tmp_path: Path) -> None:
     app = application()
     with embedded(app, data=tmp_path):
         assert app.tasks["double"].submit_sync(4).result(30) == 8
@@ -116,7 +116,7 @@ if __name__ == "__main__":
 """
 
 
-def test_a_program_that_closes_nothing_ends_in_order_while_jobs_run(tmp_path: Path) -> None:
+def test_a_program_that_closes_nothing_exits_cleanly_while_jobs_run(tmp_path: Path) -> None:
     (tmp_path / "host.py").write_text(LEAVES)
     path = {"PYTHONPATH": ":".join(filter(None, sys.path))}
     ended = subprocess.run(
@@ -131,7 +131,7 @@ def test_a_program_that_closes_nothing_ends_in_order_while_jobs_run(tmp_path: Pa
     assert (ended.stderr, ended.returncode) == ("", 0)
 
 
-async def test_a_host_whose_handlers_block_has_it_on_a_thread(tmp_path: Path) -> None:
+async def test_a_host_with_blocking_handlers_can_use_a_thread(tmp_path: Path) -> None:
     app = application()
     async with embedded(app, data=tmp_path, thread=True) as running:
         assert app.tasks["double"].submit_sync(4).result(30) == 8  # blocks this loop
@@ -139,7 +139,7 @@ async def test_a_host_whose_handlers_block_has_it_on_a_thread(tmp_path: Path) ->
     assert await ending is None
 
 
-async def test_bad_settings_are_told_and_change_nothing(
+async def test_bad_settings_raise_and_change_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = application()
@@ -152,11 +152,11 @@ async def test_bad_settings_are_told_and_change_nothing(
             pass
     monkeypatch.delenv("QUORATE_PEERS")
     assert app.nodes == before
-    async with embedded(app, data=tmp_path):  # nothing of the failed start is in the way
+    async with embedded(app, data=tmp_path):  # The failed start has left nothing behind.
         assert app.nodes != before
 
 
-async def test_who_waits_in_vain_hears_which_members_are_missing(tmp_path: Path) -> None:
+async def test_a_timeout_of_ready_names_the_missing_members(tmp_path: Path) -> None:
     peers = tuple(f"127.0.0.1:{free_port()}" for _ in range(2))
     settings = Settings(
         data=tmp_path, http=f"127.0.0.1:{free_port()}", listen=f"127.0.0.1:{free_port()}",

@@ -1,4 +1,4 @@
-"""A node inside somebody else's program, which goes on and hears what the node has to say."""
+"""Tests a node inside another program, which outlives the node and learns why the node stopped."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ async def test_a_node_whose_folder_was_deleted_stops_and_says_why(
         assert why is not None and "journal" in why
         assert node.failure == why
         assert f"this node stops: {why}" in caplog.messages
-        await node.start()  # as its program may decide
+        await node.start()  # The host program may restart the node.
         await node.ready()
         assert node.failure is None
 
 
-async def test_what_breaks_while_a_broken_node_closes_is_not_its_programs_end(
+async def test_an_error_while_a_failed_node_closes_does_not_reach_the_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Node(settings_in(tmp_path)) as node:
@@ -105,7 +105,7 @@ async def test_a_restart_costs_no_worker_its_jobs(
             assert await job.result(30) == 1
 
 
-async def test_the_first_of_three_says_whom_it_waits_for(tmp_path: Path) -> None:
+async def test_a_node_without_a_quorum_names_the_peers_it_waits_for(tmp_path: Path) -> None:
     peers = tuple(f"127.0.0.1:{free_port()}" for _ in range(2))
     async with Node(settings_in(tmp_path, peers=peers)) as node:
         with pytest.raises(TimeoutError) as caught:
@@ -115,7 +115,7 @@ async def test_the_first_of_three_says_whom_it_waits_for(tmp_path: Path) -> None
     assert all(peer in told for peer in peers)
 
 
-def test_a_taken_port_names_quorate_and_the_cure() -> None:
+def test_the_error_for_a_taken_port_names_quorate_and_the_fix() -> None:
     import socket
 
     with socket.socket() as other:
@@ -158,7 +158,7 @@ def test_a_program_may_have_a_module_named_cluster(tmp_path: Path, first: str) -
     assert (ended.stdout, ended.stderr) == ("mine 127.0.0.1:8000\n", "")
 
 
-def test_a_package_named_cluster_is_told_what_to_do(tmp_path: Path) -> None:
+def test_a_package_named_cluster_causes_a_clear_import_error(tmp_path: Path) -> None:
     (tmp_path / "cluster").mkdir()
     (tmp_path / "cluster" / "__init__.py").touch()
     ended = run_program(tmp_path, "import quorate.node\n")

@@ -1,4 +1,4 @@
-"""A node inside the web services that people have, as the examples show it."""
+"""Tests a node that is embedded in FastAPI and Django services, as in the examples."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Host:
         self._session = session
 
     async def ask(self, method: str, path: str) -> Any:
-        """The first answer; a service that starts, or has just lost a process, has none."""
+        """Retries until the service answers 200. It fails while it starts or replaces a process."""
         give_up_at = time.monotonic() + PATIENCE_SECONDS
         while self.child.is_running and time.monotonic() < give_up_at:
             try:
@@ -64,7 +64,7 @@ class Host:
         raise AssertionError(f"no answer to {method} {path}: {self.child.log_text()}")
 
     async def processes(self, wanted: int = 2) -> dict[int, bool]:
-        """Whether each carries the node; one of them does."""
+        """Returns for each process id whether it hosts the node. Exactly one process does."""
         found: dict[int, bool] = {}
         async with asyncio.timeout(PATIENCE_SECONDS):
             while len(found) < wanted or sum(found.values()) != 1:
@@ -106,6 +106,6 @@ async def test_processes_share_a_node_that_outlives_each_of_them(host: Host) -> 
     (carrier,) = (pid for pid, carries in processes.items() if carries)
     os.kill(carrier, signal.SIGKILL)  # the server starts another process in its place
     again = await host.ask("POST", "/orders/42")
-    assert again == first  # the key still names the job
+    assert again == first  # The key still refers to the same job.
     assert carrier not in await host.processes()
     assert (await host.ask("POST", "/orders/43"))["result"].startswith("order 43 shipped")

@@ -1,5 +1,5 @@
-"""Finished jobs for the tests of the history: what shall be read, and what the machine hands over
-for it."""
+"""Builds finished jobs for the history's tests: as rows that readers get, and as the records that
+the state machine hands to the history."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _kinds: dict[JobSpec, SpecRow] = {}
 
 
 def job(job_id: int, index: int = 1, status: str = "completed", **fields: object) -> FinishedJob:
-    """A row as it is read."""
+    """Builds a row as the history returns it."""
     values: dict[str, object] = {"name": "send", "payload": b"{}"} | fields
     row = FinishedJob(job_id=job_id, index=index, status=status, **values)  # type: ignore[arg-type]
     spec = JobSpec(row.name, row.queue, tags=row.tags)
@@ -31,7 +31,7 @@ def as_dict(row: FinishedJob) -> dict[str, object]:
 
 
 def finished(row: FinishedJob) -> Finished:
-    """What the machine says when this job ends."""
+    """Builds the record that the state machine emits when this job finishes."""
     spec = JobSpec(row.name, row.queue, tags=row.tags)
     kind = _kinds.setdefault(spec, SpecRow(spec, QueueRow(row.queue), (row.queue, row.name)))
     attempts = [
@@ -64,16 +64,16 @@ def finished(row: FinishedJob) -> Finished:
 
 
 def lot(rows: Sequence[FinishedJob]) -> list[Finished]:
-    """What one log entry finished."""
+    """Builds the records of the jobs that one log entry finished."""
     return [finished(row) for row in rows]
 
 
 def ended(rows: Sequence[FinishedJob]) -> FinishedBatch:
-    """The same rows on their way into the file."""
+    """Builds the batch in which these rows are written to the file."""
     return FinishedBatch.of([(row.index, [finished(row)]) for row in rows])
 
 
 def tidy(history: History) -> None:
-    """What the history's upkeep would do in the next minute, at once."""
+    """Runs the history's pending background maintenance to its end, at once."""
     while history._maintenance.step():
         pass

@@ -1,4 +1,5 @@
-"""The history: readable at once, written once, durable when it says so, honest when it cannot."""
+"""Tests that the history's rows are readable at once, written once and durable after a flush, and
+that the history reports a full disk."""
 
 import asyncio
 import logging
@@ -38,7 +39,7 @@ async def history(path: Path) -> AsyncIterator[History]:
 
 
 class FullDisk:
-    """Refuses every write until `free`; counts the refusals."""
+    """Makes every write fail until `free()` is called."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._loop = asyncio.get_running_loop()
@@ -58,7 +59,7 @@ class FullDisk:
         monkeypatch.setattr(background_writer, "RETRY_SECONDS", 0.01)
 
     async def noticed(self) -> None:
-        """Returns when a write failed and the next one was tried: rows are back in the buffer."""
+        """Waits for three failed writes, so that the rows are known to be back in the buffer."""
         for _ in range(3):
             await asyncio.wait_for(self._refusals.get(), 60)
 
@@ -286,7 +287,7 @@ async def test_a_full_disk_keeps_rows_in_memory_and_is_logged_once(
     await history.close()
 
 
-async def test_beyond_its_bound_flushed_refuses_and_a_restart_with_replay_heals(
+async def test_a_buffer_overflow_fails_flushes_until_a_restart_replays_the_log(
     path: Path,
     disk: FullDisk,
     monkeypatch: pytest.MonkeyPatch,
@@ -328,7 +329,7 @@ async def test_payload_bytes_are_bounded_too_while_the_disk_is_full(
     disk.free()
 
 
-async def test_close_on_a_full_disk_ends_and_tells_who_waits(path: Path, disk: FullDisk) -> None:
+async def test_close_on_a_full_disk_returns_and_fails_waiters(path: Path, disk: FullDisk) -> None:
     history = History.open(path, 0)
     history.add(1, lot([job(1)]))
     await disk.noticed()
@@ -349,8 +350,8 @@ async def test_close_twice_and_flush_after_close(path: Path) -> None:
         await history.flushed(1)
 
 
-async def test_many_writers_of_one_id_space_lose_nothing(history: History) -> None:
-    """Adds while the writer swaps its buffers underneath."""
+async def test_rows_added_during_background_writes_are_not_lost(history: History) -> None:
+    """Adds rows while the writer thread swaps its buffers."""
     for index in range(1, 400):
         history.add(index, lot([job(index * 50 + n, index) for n in range(50)]))
         if index % 7 == 0:

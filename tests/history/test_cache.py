@@ -1,4 +1,4 @@
-"""The bound on what is kept of chunks is a bound on memory."""
+"""Tests that the limit of the chunk cache really limits its memory."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def traced() -> Iterator[None]:
 
 @pytest.mark.parametrize("kind", [plain, rich])
 @pytest.mark.parametrize("rows_per_chunk", [1, JOBS])
-def test_what_is_counted_is_what_is_used(
+def test_cached_bytes_is_close_to_the_real_memory_use(
     tmp_path: Path, traced: None, kind: type, rows_per_chunk: int
 ) -> None:
     rng, store = random.Random(1), Store(tmp_path / "history.sqlite")
@@ -48,7 +48,7 @@ def test_what_is_counted_is_what_is_used(
         store.write(ended(rows), first, durable=False)
     del rows
     questions = (lambda: find_some(store), lambda: list_all(store))
-    for question in questions:  # whatever is made once
+    for question in questions:  # Warms up one-time allocations.
         question()
     store.forget()
     gc.collect()
@@ -72,7 +72,7 @@ def list_all(store: Store) -> None:
         _, before_id = store.page(Query(), before_id, 100)
 
 
-def test_what_was_read_longest_ago_makes_room(tmp_path: Path) -> None:
+def test_the_cache_evicts_chunks_to_stay_within_its_limit(tmp_path: Path) -> None:
     store = Store(tmp_path / "history.sqlite", cache_bytes=100_000)
     rng = random.Random(1)
     rows = [rich(rng, number) for number in range(1, JOBS + 1)]

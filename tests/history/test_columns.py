@@ -1,4 +1,4 @@
-"""Columns: what goes in comes out, what is alike takes no room, what is damaged is noticed."""
+"""Tests that the history's column encodings round-trip, stay compact and detect damage."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ values = st.one_of(*[st.lists(kind, min_size=1, max_size=200) for kind in (numbe
 
 
 def through(column: Column) -> Column:
-    """As it comes back from the disk."""
+    """Encodes and decodes the column, as a write and a read do."""
     return decode(msgspec.msgpack.encode(column))
 
 
 @few
 @given(values)
-def test_what_goes_in_comes_out(values: Sequence[Any]) -> None:
+def test_packed_values_round_trip(values: Sequence[Any]) -> None:
     assert unpack(through(pack(values)), len(values)) == values
 
 
 @few
 @given(st.sets(numbers, min_size=1))
-def test_ids_come_out_too(ids: set[int]) -> None:
+def test_packed_ids_round_trip(ids: set[int]) -> None:
     assert unpack(through(pack_ascending(sorted(ids))), len(ids)) == sorted(ids)
 
 
@@ -67,18 +67,18 @@ def test_ids_come_out_too(ids: set[int]) -> None:
         (["mail", "web", "web"] * 300, DictionaryColumn, 920),
         ([b"%d" % n for n in range(1000)], BytesColumn, 3920),
         ([f"error {n}" for n in range(1000)], PlainColumn, 11_000),
-        ([0, 1 << 64] * 10, PlainColumn, 150),  # further apart than eight bytes reach
+        ([0, 1 << 64] * 10, PlainColumn, 150),  # The range does not fit into eight bytes.
     ],
     ids=lambda value: value.__name__ if isinstance(value, type) else "",
 )
-def test_what_is_alike_is_there_once(values: list[Any], kind: type, bytes_max: int) -> None:
+def test_pack_chooses_a_compact_encoding(values: list[Any], kind: type, bytes_max: int) -> None:
     column = pack(values)
     assert type(column) is kind
-    if values[-1] != 1 << 64:  # MessagePack has no such numbers, nor has a job
+    if values[-1] != 1 << 64:  # Neither MessagePack nor a job has such numbers.
         assert len(msgspec.msgpack.encode(column)) <= bytes_max
 
 
-def test_ids_in_a_row_are_a_step() -> None:
+def test_consecutive_ids_become_a_constant_delta() -> None:
     column = pack_ascending(range(10**6, 10**6 + 1000))
     assert column == DeltaColumn(10**6, ConstantColumn(1))
 
@@ -96,13 +96,13 @@ def test_ids_in_a_row_are_a_step() -> None:
         PlainColumn(["a"]),
     ],
 )
-def test_a_column_that_does_not_fit_is_noticed(column: Column) -> None:
+def test_an_inconsistent_column_is_refused(column: Column) -> None:
     with pytest.raises(ValueError, match="column"):
         unpack(column, 3)
 
 
-def test_whoever_reads_all_rows_asks_for_each_column_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of fifty million jobs in a backup each lookup counts."""
+def test_reading_all_rows_fetches_each_column_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every lookup counts when a backup reads fifty million jobs."""
     columns = {name: [name] * 500 for name in chunk_codec.REQUIRED}
     values = {**columns, "job_id": range(1, 501), "index": [7] * 500, "finished_ms": [NOW_MS] * 500}
     rows = Chunk.decode(chunk_codec.COLUMNS, chunk_codec.encode(values, 500))

@@ -1,4 +1,4 @@
-"""A history copied chunk by chunk has every job once, whatever happens to its chunks meanwhile."""
+"""Tests that copying a history chunk by chunk copies every job once, even during merges."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from cluster.history.transfer.file_to_file_copy import decode_copy, read_copies,
 
 @pytest.fixture
 def store(tmp_path: Path) -> Store:
-    """Forty chunks of five jobs, one of which ended twice."""
+    """A store with forty chunks of five jobs, and one more chunk in which job 7 ends again."""
     store = Store(tmp_path / "history.sqlite", cache_bytes=0)
     for n in range(40):
         rows = [job(5 * n + each + 1, n + 1, schedule_id="s") for each in range(5)]
@@ -45,7 +45,7 @@ def _rows(store: Store) -> list[FinishedJob | None]:
     return [store.find(job_id) for job_id in range(1, 201)]
 
 
-def test_what_is_merged_meanwhile_comes_once(
+def test_chunks_merged_during_a_copy_are_copied_once(
     tmp_path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(file_to_file_copy, "BYTES_MAX", 1)  # a chunk at a time
@@ -67,7 +67,7 @@ def test_what_is_merged_meanwhile_comes_once(
     assert len(other.runs("s", None, 1 << 62, 999)) == 200
 
 
-def test_jobs_that_ended_later_stay_behind(tmp_path: Path, store: Store) -> None:
+def test_jobs_that_ended_after_the_index_are_not_copied(tmp_path: Path, store: Store) -> None:
     other = Store(tmp_path / "other.sqlite")
     assert _taken(other, read_copies(store, 0, 30)[1]) == 150
     seven = other.find(7)
@@ -82,10 +82,10 @@ def test_a_damaged_chunk_is_not_copied(store: Store) -> None:
 
 
 @pytest.mark.parametrize("as_stored", [True, False])
-async def test_a_backup_has_the_history_but_for_what_lives_in_its_state(
+async def test_a_restored_history_omits_jobs_that_are_live_or_newer_than_the_state(
     tmp_path: Path, store: Store, as_stored: bool
 ) -> None:
-    """In both forms: earlier releases read the second."""
+    """Checks both backup formats. Earlier releases read the one with `as_stored=False`."""
     expected = _rows(store)
     store.close()
     history = History.open(tmp_path / "history.sqlite", 0, ManualClock(9))

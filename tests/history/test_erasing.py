@@ -1,4 +1,4 @@
-"""Jobs of a deleted tenant leave the file, and nobody else's do, whatever stands beside them."""
+"""Tests that erasing a deleted tenant removes its jobs from the history, and no other jobs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def some_jobs(first: int, count: int, at_ms: int) -> list[FinishedJob]:
 
 
 async def held(history: History) -> dict[int, str]:
-    """The queue of each job that is found."""
+    """Returns the queue of each listed job, by job id."""
     found: dict[int, str] = {}
     while rows := await history.list(before_id=min(found, default=None), limit=500):
         found |= {row.job_id: row.queue for row in rows}
@@ -38,7 +38,7 @@ async def held(history: History) -> dict[int, str]:
 
 
 @pytest.mark.parametrize("is_counted", [False, True])
-async def test_only_jobs_of_the_tenant_from_its_time_go(tmp_path: Path, is_counted: bool) -> None:
+async def test_erase_removes_only_the_tenants_older_jobs(tmp_path: Path, is_counted: bool) -> None:
     clock = ManualClock(NOW_MS + 3 * DAY_MS)
     history = History.open(tmp_path / "history.sqlite", 0, clock)
     old, new = some_jobs(1, 5_000, NOW_MS), some_jobs(5_001, 500, NOW_MS + 2 * DAY_MS)
@@ -68,7 +68,7 @@ async def test_only_jobs_of_the_tenant_from_its_time_go(tmp_path: Path, is_count
     await history.close()
 
 
-async def test_a_new_cell_keeps_only_its_tenants_and_what_came_later(tmp_path: Path) -> None:
+async def test_a_new_cell_keeps_only_its_tenants_jobs_and_later_jobs(tmp_path: Path) -> None:
     history = History.open(tmp_path / "history.sqlite", 0, ManualClock(NOW_MS + 3 * DAY_MS))
     old, new = some_jobs(1, 600, NOW_MS), some_jobs(601, 100, NOW_MS + 2 * DAY_MS)
     for rows in (old, new):

@@ -1,4 +1,4 @@
-"""History from one node to another: whole, once, and never what was damaged on the way."""
+"""Tests that nodes fetch missing history from peers completely, once, and never in damaged form."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ENTRIES = 300
 
 
 def rows_of(seed: int, entries: int = ENTRIES) -> dict[int, list[FinishedJob]]:
-    """What each log entry finished: jobs old and new, alike and not, some of them twice."""
+    """Returns random finished jobs by log index. Their ids are out of order, and some end twice."""
     rng = random.Random(seed)
     waiting = list(range(1, entries * 40))
     found: dict[int, list[FinishedJob]] = {}
@@ -66,7 +66,7 @@ def events_of(index: int) -> list[PastEvent]:
 
 
 class Nodes:
-    """Histories in a folder, by name; closed at the end."""
+    """Opens histories by name in one folder. The fixture closes them at the end."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -86,7 +86,7 @@ class Nodes:
         return self.history(name)
 
     async def full(self, name: str, entries: dict[int, list[FinishedJob]]) -> History:
-        """One that the whole log came by."""
+        """Opens a history that has received all these log entries."""
         return await fed(self.history(name), entries)
 
 
@@ -111,13 +111,13 @@ async def fed(history: History, entries: dict[int, list[FinishedJob]]) -> Histor
 
 
 async def skipped_to(history: History, index: int, until_ms: int = 10_000) -> None:
-    """As if a snapshot of that entry had been installed."""
+    """Simulates the install of a snapshot at this index."""
     history.skip_to(index, until_ms)
     await history.flushed(index)
 
 
 async def fetch(source: History, target: History, pieces: int = 10_000, since_ms: int = 0) -> int:
-    """Closes what gaps there are, up to so many pieces; returns how many it took."""
+    """Fetches up to `pieces` messages to close the target's gaps, and returns their number."""
     for count in range(pieces):
         if not target.gaps:
             return count
@@ -128,7 +128,7 @@ async def fetch(source: History, target: History, pieces: int = 10_000, since_ms
 
 
 def nothing_is_twice(path: Path) -> bool:
-    """Readers would not tell: of rows of one job they show the last."""
+    """Looks for duplicates in the chunks, because readers would hide them."""
     db = sqlite3.connect(path)
     blobs = db.execute("SELECT form, rows FROM chunk").fetchall()
     db.close()
@@ -138,7 +138,7 @@ def nothing_is_twice(path: Path) -> bool:
 
 
 async def content(history: History) -> list[object]:
-    """All that can be asked of a history."""
+    """Returns all jobs, schedule runs and schedule events of a history."""
     rows = await history.list(limit=100_000)
     runs = [await history.runs(f"s{n}", limit=100_000) for n in range(3)]
     told = await history.schedule_events("s1", limit=100_000)
@@ -157,14 +157,14 @@ async def test_a_fresh_history_becomes_equal_to_its_peers(nodes: Nodes, seed: in
     assert target.is_complete
     assert await content(target) == await content(source)
     assert target.stats()["rows_fetched"] == source.stats()["rows_given"]
-    third = nodes.history("third")  # what was fetched is as good as what was written
+    third = nodes.history("third")  # Fetched rows can be passed on like a node's own.
     await skipped_to(third, ENTRIES + 1)
     await fetch(target, third)
     assert await content(third) == await content(source)
 
 
-async def test_what_was_undone_is_counted_no_more_by_who_fetches_it(nodes: Nodes) -> None:
-    """Also by one that hears first that it was undone, and later that it had ended."""
+async def test_undone_jobs_are_not_counted_after_a_fetch(nodes: Nodes) -> None:
+    """This holds although the target learns of the undo before it fetches the cancellation."""
     away = [job(n, 5, "cancelled") for n in range(1, 100)]
     undone = [job(n, 9, "cancelled", error_type=UNDONE) for n in range(1, 100)]
     last = [job(n, 12) for n in range(1, 60)]
@@ -183,7 +183,7 @@ async def test_what_was_undone_is_counted_no_more_by_who_fetches_it(nodes: Nodes
     assert await ended(target) == await ended(source) == {"cancelled": 0, "completed": 59}
 
 
-async def test_pieces_are_small_and_an_entry_may_take_several(nodes: Nodes) -> None:
+async def test_messages_are_small_and_an_entry_may_take_several(nodes: Nodes) -> None:
     rows = [job(n, 5) for n in range(1, 3 * ROWS_MAX)]
     large = [job(n, 6, payload=bytes(300_000)) for n in range(10_000, 10_010)]
     source = await nodes.full("source", {5: rows, 6: large})
@@ -202,7 +202,7 @@ async def test_pieces_are_small_and_an_entry_may_take_several(nodes: Nodes) -> N
 
 
 @pytest.mark.parametrize("where", [0, 31, 32, 40, -1])
-async def test_a_damaged_piece_is_refused_and_nothing_of_it_is_written(
+async def test_a_damaged_message_is_refused_and_nothing_of_it_is_written(
     nodes: Nodes, where: int
 ) -> None:
     source = await nodes.full("source", rows_of(1))
@@ -218,7 +218,7 @@ async def test_a_damaged_piece_is_refused_and_nothing_of_it_is_written(
     assert target.stats()["rows_fetched"] == 0
 
 
-async def test_a_piece_of_another_cluster_secret_or_place_is_refused(nodes: Nodes) -> None:
+async def test_a_message_of_another_cluster_secret_or_range_is_refused(nodes: Nodes) -> None:
     source = await nodes.full("source", rows_of(1))
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
@@ -236,7 +236,7 @@ async def test_a_piece_of_another_cluster_secret_or_place_is_refused(nodes: Node
     assert await target.list() == []
 
 
-async def test_rot_on_the_giving_disk_is_noticed_there(nodes: Nodes) -> None:
+async def test_the_sender_notices_corruption_on_its_own_disk(nodes: Nodes) -> None:
     await nodes.full("source", rows_of(1))
     await nodes.open["source"].close()
     db = sqlite3.connect(nodes.path("source"))
@@ -251,7 +251,7 @@ async def test_rot_on_the_giving_disk_is_noticed_there(nodes: Nodes) -> None:
     assert SEAL.open(sealed).end == LogCursor(gap.first_index), "what is before it, and no more"
 
 
-async def test_a_restart_in_the_middle_goes_on_with_another_peer_and_doubles_nothing(
+async def test_a_fetch_resumes_from_another_peer_after_a_restart_without_duplicates(
     nodes: Nodes,
 ) -> None:
     entries = rows_of(2)
@@ -306,7 +306,7 @@ async def test_live_writes_go_on_and_rows_that_are_here_already_are_not_doubled(
     early = {index: rows for index, rows in entries.items() if index <= 60}
     await fed(target, early)
     await skipped_to(target, 301)
-    # A gap that says more than is true, as after a disk that was full: rows 61 on are really new.
+    # Widens the gap, as a full disk can. Only the entries from 61 on are really missing.
     db = sqlite3.connect(nodes.path("target"))
     db.execute("UPDATE gap SET first_index = 20")
     db.commit()
@@ -324,7 +324,7 @@ async def test_live_writes_go_on_and_rows_that_are_here_already_are_not_doubled(
     assert nothing_is_twice(nodes.path("target"))
 
 
-async def test_what_is_too_old_to_be_kept_is_not_fetched(nodes: Nodes) -> None:
+async def test_jobs_beyond_the_retention_are_not_fetched(nodes: Nodes) -> None:
     entries = rows_of(4)
     source = await nodes.full("source", entries)
     target = nodes.history("target", retention_ms=DAY_MS)
@@ -347,7 +347,7 @@ async def test_a_gap_that_is_too_old_is_forgotten(nodes: Nodes) -> None:
     assert target.is_complete
 
 
-async def test_what_a_peer_lacks_itself_it_does_not_give(nodes: Nodes) -> None:
+async def test_a_peer_does_not_serve_a_range_that_it_lacks(nodes: Nodes) -> None:
     entries = rows_of(5)
     peer = nodes.history("peer")
     await fed(peer, {index: rows for index, rows in entries.items() if index <= 100})
@@ -358,10 +358,10 @@ async def test_what_a_peer_lacks_itself_it_does_not_give(nodes: Nodes) -> None:
     with pytest.raises(RangeMissingError):
         await peer.exchange.next_message(SEAL, LogCursor(ENTRIES + 2), 900, 0)
     sealed = await peer.exchange.next_message(SEAL, LogCursor(90), 300, 0)
-    assert SEAL.open(sealed).end <= LogCursor(101)  # and not a step beyond
+    assert SEAL.open(sealed).end <= LogCursor(101)  # The message stops at the peer's gap.
 
 
-async def test_what_a_peer_has_dropped_counts_as_dropped_here(nodes: Nodes) -> None:
+async def test_a_range_that_the_peer_pruned_counts_as_pruned(nodes: Nodes) -> None:
     source = nodes.history("source", retention_ms=500)
     await fed(source, rows_of(6))
     tidy(source)
@@ -376,7 +376,7 @@ async def test_what_a_peer_has_dropped_counts_as_dropped_here(nodes: Nodes) -> N
     assert ours.pruned_ms == theirs.pruned_ms > 0
 
 
-async def test_a_history_that_lost_its_file_lacks_all_that_the_log_does_not_replay(
+async def test_a_history_with_a_destroyed_file_fetches_all_entries_up_to_its_snapshot(
     nodes: Nodes,
 ) -> None:
     entries = rows_of(8)
@@ -393,7 +393,7 @@ async def test_a_history_that_lost_its_file_lacks_all_that_the_log_does_not_repl
     assert len(list(nodes.path("target").parent.glob("history.sqlite.damaged-*"))) == 1
 
 
-async def test_what_rotted_while_the_node_runs_comes_back_from_a_peer(nodes: Nodes) -> None:
+async def test_corrupt_chunks_are_fetched_again_from_a_peer(nodes: Nodes) -> None:
     entries = rows_of(10)
     source, target = await nodes.full("source", entries), await nodes.full("target", entries)
     before = await content(source)
@@ -402,7 +402,7 @@ async def test_what_rotted_while_the_node_runs_comes_back_from_a_peer(nodes: Nod
     db.execute("UPDATE chunk SET rows = substr(rows, 2) WHERE id % 3 = 0")
     db.commit()
     db.close()
-    target = await nodes.reopened("target")  # nothing of it is in memory
+    target = await nodes.reopened("target")  # Clears the cache.
     await target.flushed(ENTRIES + 1)
     assert len(await target.list(limit=100_000)) < len(await source.list(limit=100_000))
     assert target.stats()["chunks_damaged"] == count // 3
@@ -413,7 +413,7 @@ async def test_what_rotted_while_the_node_runs_comes_back_from_a_peer(nodes: Nod
     assert nothing_is_twice(nodes.path("target"))
 
 
-async def test_a_piece_with_rot_in_it_is_not_given(nodes: Nodes) -> None:
+async def test_a_range_with_a_corrupt_chunk_is_not_served(nodes: Nodes) -> None:
     source = await nodes.full("source", rows_of(11))
     db = sqlite3.connect(nodes.path("source"))
     first, last = db.execute(
@@ -432,7 +432,7 @@ async def test_a_chunk_never_gets_the_number_of_one_that_was_dropped(nodes: Node
     history = nodes.history("source", retention_ms=DAY_MS)
     history.add(1, lot([job(1, 1, finished_ms=nodes.clock.now_ms())]))
     await history.flushed(1)
-    assert await history.lookup(1)  # and the reader remembers the chunk by its number
+    assert await history.lookup(1)  # The reader now caches the chunk by its id.
     nodes.clock.advance(2 * DAY_MS)
     tidy(history)
     assert history.stats()["pruned_chunks"] == 1
@@ -460,6 +460,6 @@ async def test_the_steps_of_functions_come_with_their_jobs(nodes: Nodes) -> None
     assert found == [*steps.values(), None, None]
 
 
-def test_pieces_of_earlier_releases_are_read() -> None:
+def test_messages_of_earlier_releases_are_read() -> None:
     earlier = msgspec.msgpack.encode([1, 0, 2, 0, 0, 0, [], []])
     assert msgspec.msgpack.decode(earlier, type=TransferMessage).steps == []

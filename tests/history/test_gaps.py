@@ -1,4 +1,4 @@
-"""What lacks, as arithmetic: stretches of the log taken apart and put together."""
+"""Tests the arithmetic on gaps, which are the ranges of the log that a history lacks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cluster.history.transfer.gaps import (
 GAP = Gap(10, 0, 20, 500)
 
 
-def test_a_piece_shortens_a_gap_closes_it_or_splits_it() -> None:
+def test_a_fetched_range_shortens_closes_or_splits_a_gap() -> None:
     assert subtract(GAP, LogCursor(10), LogCursor(15, 7)) == [Gap(15, 7, 20, 500)]
     assert subtract(GAP, LogCursor(10), LogCursor(21)) == []
     assert subtract(GAP, LogCursor(14), LogCursor(21)) == [Gap(10, 0, 13, 500)]
@@ -27,20 +27,20 @@ def test_a_piece_shortens_a_gap_closes_it_or_splits_it() -> None:
     ]
 
 
-def test_what_is_held_lies_around_the_gaps() -> None:
+def test_complete_ranges_are_the_complement_of_the_gaps() -> None:
     assert list(complete_ranges(30, [(20, 22), (5, 9)])) == [(1, 4), (10, 19), (23, 30)]
     assert list(complete_ranges(30, [(1, 30)])) == []
     assert list(complete_ranges(0, [])) == []
 
 
-def test_stretches_without_others() -> None:
+def test_ranges_are_subtracted_from_ranges() -> None:
     assert subtract_ranges([(1, 30)], [(20, 22), (5, 9)]) == [(1, 4), (10, 19), (23, 30)]
     assert subtract_ranges([(1, 4), (8, 9)], [(3, 8)]) == [(1, 2), (9, 9)]
     assert subtract_ranges([(5, 6)], [(1, 4), (7, 9)]) == [(5, 6)]
     assert subtract_ranges([(5, 6)], [(1, 9)]) == subtract_ranges([], [(1, 9)]) == []
 
 
-def test_of_a_gap_only_what_the_other_holds_is_asked_for() -> None:
+def test_only_the_parts_of_a_gap_that_the_peer_has_are_requested() -> None:
     assert list(overlaps(GAP, [(1, 12), (15, 16), (21, 30)])) == [
         (LogCursor(10), 12),
         (LogCursor(15), 16),
@@ -54,7 +54,7 @@ def test_gaps_that_overlap_become_one() -> None:
     assert found == [Gap(10, 5, 20, 7), Gap(21, 0, 22, 2), Gap(30, 0, 40, 9)]
 
 
-def test_a_snapshot_behind_what_came_by_leaves_no_gap_and_one_beyond_it_does() -> None:
+def test_only_a_snapshot_beyond_the_received_entries_leaves_a_gap() -> None:
     lacks = MissingHistory(WriteProgress(90, 100, 0, []))
     assert not lacks.skip_to(100, 1)
     lacks.note_received(101)
@@ -64,12 +64,12 @@ def test_a_snapshot_behind_what_came_by_leaves_no_gap_and_one_beyond_it_does() -
     assert lacks.complete_to == 150
 
 
-def test_what_was_pending_when_the_file_was_asked_is_still_lacking() -> None:
+def test_a_gap_that_was_unwritten_when_the_file_was_read_is_kept() -> None:
     lacks = MissingHistory(WriteProgress(0, 0, 0, []))
     lacks.skip_to(10, 1)
     pending = lacks.pending()
     lacks.writing, lacks.unwritten = lacks.unwritten, []
-    lacks.writing = []  # written, after the file was asked
+    lacks.writing = []  # written after the file was read
     lacks.update_from_file([], pending)
     assert lacks.gaps == [Gap(1, 0, 10, 1)]
     lacks.update_from_file([Gap(5, 2, 10, 1)], [])

@@ -1,4 +1,4 @@
-"""A listing reads each chunk once, also where those of a band are more than the cache holds."""
+"""Tests that a listing reads each chunk once, even if a band's chunks do not fit in the cache."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class Counting(Store):
         return super().chunk(chunk_id)
 
 
-def test_jobs_that_ended_several_times_cost_no_read_each(tmp_path: Path) -> None:
-    """As after a purge and its undo."""
+def test_jobs_that_ended_several_times_cause_no_extra_reads(tmp_path: Path) -> None:
+    """Jobs end several times after a purge and its undo, for example."""
     store = Counting(tmp_path / "history.sqlite", cache_bytes=0)
     for index in (1, 2, 3):
         store.write(ended([job(job_id, index) for job_id in range(1, 101)]), index, durable=False)

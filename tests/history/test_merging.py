@@ -1,4 +1,5 @@
-"""Small chunks become few: no row is lost, twice or changed, whoever looks and whatever fails."""
+"""Tests that merging small chunks loses, duplicates and changes no row, despite reads and
+faults."""
 
 from __future__ import annotations
 
@@ -59,7 +60,7 @@ def some_job(rng: random.Random, job_id: int, index: int, every_ms: int) -> Fini
 def at_an_ordinary_pace(
     store: Store, jobs: int, seed: int = 1, every_ms: int = 300, reach: int = 50
 ) -> list[FinishedJob]:
-    """A job at a time, each written by itself; some end again. Returns the last rows by id."""
+    """Writes jobs one at a time, some twice. Returns each job's last row, highest id first."""
     rng = random.Random(seed)
     waiting, found = list(range(1, jobs + reach)), dict[int, FinishedJob]()
     for index in range(1, jobs + 1):
@@ -100,7 +101,7 @@ def test_many_small_chunks_become_a_few_with_the_same_rows(
     expected = at_an_ordinary_pace(store, 3 * STRETCH + 9, seed)
     ends = store.db.execute("SELECT sum(jobs) FROM chunk").fetchone()
     merge(path, store)
-    assert chunks(store) < 9 + 9  # what has not filled a stretch, and a few
+    assert chunks(store) < 9 + 9  # 9 chunks of an unfilled stretch, and a few merged ones
     assert store.db.execute("SELECT sum(jobs) FROM chunk").fetchone() == ends
     assert listed(store) == expected
     assert [store.find(row.job_id) for row in expected] == expected
@@ -112,7 +113,7 @@ def test_many_small_chunks_become_a_few_with_the_same_rows(
         assert listed(store, query) == wanted
 
 
-def test_what_is_merged_stays_merged_and_is_not_read_again(
+def test_merged_chunks_are_not_read_or_merged_again(
     path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at_an_ordinary_pace(store, 2 * STRETCH)
@@ -135,8 +136,8 @@ def test_jobs_of_many_bands_are_merged_by_the_second_pass(
     assert listed(store) == sorted(rows, key=lambda row: -row.job_id)
 
 
-def test_a_chunk_holds_no_more_than_a_stretch_of_time(path: Path, store: Store) -> None:
-    """Or old jobs would stay for as long as a single younger one."""
+def test_a_merged_chunk_spans_a_limited_time(path: Path, store: Store) -> None:
+    """Otherwise one younger job would keep all the old jobs of its chunk from being pruned."""
     at_an_ordinary_pace(store, 200, every_ms=HOUR_MS // 20)
     merge(path, store, span_ms=HOUR_MS)
     assert 10 <= chunks(store) < 50
@@ -145,8 +146,8 @@ def test_a_chunk_holds_no_more_than_a_stretch_of_time(path: Path, store: Store) 
     assert min(left) >= NOW_MS + 4 * HOUR_MS
 
 
-def test_large_payloads_are_not_heaped_up(path: Path, store: Store) -> None:
-    payload = bytes(145_000)  # of which next to nothing is in the file; seven fit, one is left over
+def test_the_size_of_a_merged_chunk_is_limited(path: Path, store: Store) -> None:
+    payload = bytes(145_000)  # It compresses to almost nothing. Seven fit into a chunk.
     rows = [job(n, n, finished_ms=NOW_MS, payload=payload) for n in range(1, STRETCH + 1)]
     for row in rows:
         store.write(ended([row]), row.index, durable=False)
@@ -155,7 +156,7 @@ def test_large_payloads_are_not_heaped_up(path: Path, store: Store) -> None:
     assert listed(store) == rows[::-1]
 
 
-def test_a_failure_in_between_leaves_the_old_chunks(
+def test_a_failed_merge_leaves_the_old_chunks(
     path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = at_an_ordinary_pace(store, STRETCH)
@@ -175,7 +176,7 @@ def test_a_failure_in_between_leaves_the_old_chunks(
     assert chunks(store) < before // 4
 
 
-def test_a_chunk_that_goes_meanwhile_is_not_brought_back(path: Path, store: Store) -> None:
+def test_a_chunk_pruned_during_a_merge_is_not_brought_back(path: Path, store: Store) -> None:
     at_an_ordinary_pace(store, STRETCH, every_ms=1000)
     reader = Store(path, cache_bytes=0)
     steps = Merger(reader, store, HOUR_MS).steps()
@@ -189,13 +190,13 @@ def test_a_chunk_that_goes_meanwhile_is_not_brought_back(path: Path, store: Stor
     reader.close()
 
 
-def test_a_reader_finds_what_is_merged_under_its_hands(path: Path, store: Store) -> None:
+def test_a_reader_finds_a_job_whose_chunk_is_merged_meanwhile(path: Path, store: Store) -> None:
     expected = at_an_ordinary_pace(store, STRETCH)
     reader = Store(path)
     read, merged = reader.chunk, list[int]()
 
     def read_late(chunk_id: int) -> Chunk:
-        """Between the search for the chunk and the look into it."""
+        """Merges between the reader's lookup of the chunk id and its read of the chunk."""
         if not merged:
             merged.append(merge(path, store).chunks_merged)
         return read(chunk_id)
@@ -245,7 +246,7 @@ def test_a_damaged_chunk_is_left_for_its_readers_to_find(path: Path, store: Stor
 
 
 def test_a_power_failure_at_any_moment_loses_nothing(tmp_path: Path, store: Store) -> None:
-    """Of what was not synced the disk may have any first part: each is opened as it would be."""
+    """Any prefix of the unsynced write-ahead log may survive, so the test opens each prefix."""
     expected = at_an_ordinary_pace(store, STRETCH)
     store.write(ended([]), STRETCH, durable=True, complete_to=STRETCH)
     path = tmp_path / "history.sqlite"

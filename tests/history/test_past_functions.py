@@ -1,4 +1,4 @@
-"""What functions had saved stays for some days after the end of their jobs."""
+"""Tests that the history keeps the step journals of finished functions for some days."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def saved(job_id: int) -> Function:
     return Function(job_id, (Record(b'"plan"', 0, b"%d" % job_id),), restarts=1, size=7)
 
 
-async def test_it_goes_after_its_time_or_with_its_tenant(tmp_path: Path) -> None:
+async def test_a_step_journal_expires_or_is_erased_with_its_tenant(tmp_path: Path) -> None:
     clock = ManualClock(NOW_MS)
     history = History.open(tmp_path / "history.sqlite", 0, clock)
     queues = {1: "mail", 2: "red.mail", 3: "redder.mail", 4: "mail"}
@@ -48,7 +48,7 @@ async def test_it_goes_after_its_time_or_with_its_tenant(tmp_path: Path) -> None
     await history.close()
 
 
-async def test_what_there_is_no_room_for_is_left_out(
+async def test_step_journals_beyond_the_buffer_limit_are_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.history.step_journals.WAITING_BYTES_MAX", 10)

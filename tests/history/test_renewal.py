@@ -1,4 +1,4 @@
-"""Somebody cuts the file of finished jobs, or its disk cannot be read, while the node runs."""
+"""Tests that the history replaces its file if the file is truncated while the node runs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def filled(path: Path) -> History:
 
 
 @pytest.mark.parametrize("part", ["-wal", ""])
-async def test_a_file_that_was_cut_is_replaced_and_what_it_had_is_lacking(
+async def test_a_truncated_file_is_replaced_and_its_range_becomes_a_gap(
     tmp_path: Path, part: str
 ) -> None:
     path = tmp_path / "history.sqlite"

@@ -1,4 +1,4 @@
-"""What ended without having had rows is written as if each job had had one."""
+"""Tests that jobs that finish in slices, without rows, are written exactly like jobs with rows."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SLOTS = 400
 
 
 def _lots(chance: random.Random, *, ends_in_order: bool) -> list[tuple[int, Lot]]:
-    """What entries ended of jobs of two kinds, at two workers."""
+    """Runs jobs of two tasks on two workers, and returns the jobs that each log entry finished."""
     state, lots = State(), list[tuple[int, Lot]]()
     worker = RegisterWorker(WorkerSpec("host", SLOTS, ("*",), ("mail", "call")))
     groups = [
@@ -53,7 +53,7 @@ def _lots(chance: random.Random, *, ends_in_order: bool) -> list[tuple[int, Lot]
 
 
 def _done(chance: random.Random, worker_id: int, job_ids: list[int]) -> CompleteJobs:
-    """A mail that has written a log gets a row, and so do all that began with it."""
+    """Some `mail` jobs report a log, which gives them and the rest of their slice rows."""
     logs: list[str | None] = ["said"] * len(job_ids)
     outputs: list[bytes | None] = [b"%d" % job_id for job_id in job_ids]
     return CompleteJobs(
@@ -70,7 +70,7 @@ def _encoded(ended: FinishedBatch, cut: int) -> list[bytes]:
 
 @pytest.mark.parametrize("ends_in_order", [True, False])
 @pytest.mark.parametrize("seed", range(8))
-def test_columns_are_the_same_as_of_rows(seed: int, ends_in_order: bool) -> None:
+def test_slices_and_rows_encode_the_same(seed: int, ends_in_order: bool) -> None:
     lots = _lots(random.Random(seed), ends_in_order=ends_in_order)
     rowless = FinishedBatch.of(lots)
     assert isinstance(rowless, PartitionedBatch) == ends_in_order

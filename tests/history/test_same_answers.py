@@ -1,4 +1,4 @@
-"""Whatever the jobs are and however they lie in buffer and file, every question has one answer."""
+"""Tests that queries give the same results however jobs are spread over the buffer and chunks."""
 
 from __future__ import annotations
 
@@ -79,15 +79,15 @@ rare = {
     "attempts": st.lists(attempts, max_size=2).map(tuple),
     "notes": st.sampled_from(NOTES),
 }
-# Near each other, at the edge of a band, and far away; some twice.
+# Small ids that often repeat, and ids at the edge of a band.
 job_ids = st.integers(1, 40) | st.integers(-3, 3).map(lambda n: (1 << BAND_BITS) + n)
 kinds = st.fixed_dictionaries(common) | st.fixed_dictionaries(common, optional=rare)
 lots = st.lists(st.tuples(kinds, st.lists(job_ids, max_size=30, unique=True)), max_size=6)
 
 
 def rows_of(lots: list[tuple[dict[str, object], list[int]]]) -> list[FinishedJob]:
-    """Jobs as they end: like ones together, each log entry with its index. One that comes back is
-    of the same schedule."""
+    """Returns the rows of each log entry, with the entry's index. A job that ends again keeps its
+    schedule and nominal time."""
     occasions: dict[int, dict[str, object]] = {}
     return [
         job(job_id, index, **fields | occasions.setdefault(job_id, _occasion(fields)))  # type: ignore[arg-type]
@@ -103,7 +103,7 @@ def _occasion(fields: dict[str, object]) -> dict[str, object]:
 
 
 def latest(rows: Sequence[FinishedJob]) -> list[FinishedJob]:
-    """One row a job, newest id first: what there is to find."""
+    """Returns the last row of each job, highest id first, as a query should."""
     by_id = {row.job_id: row for row in sorted(rows, key=lambda row: row.index)}
     return [by_id[job_id] for job_id in sorted(by_id, reverse=True)]
 
@@ -122,7 +122,7 @@ def pages(store: Store, query: Query, limit: int) -> Iterator[FinishedJob]:
 
 
 def count(store: Store) -> None:
-    """As the upkeep does after a while."""
+    """Updates the totals and the search index, as the background maintenance does."""
     for counted in TotalsAggregator(store.db, store.chunk).steps():
         if counted is not None:
             booking.write_totals(store.db, *counted)
@@ -143,7 +143,7 @@ def check(store: Store, expected: list[FinishedJob]) -> None:
 
 @settings(max_examples=nightly.size(25, 60), deadline=None, derandomize=True)
 @given(lots, st.integers(0, 100))
-def test_chunks_of_columns_answer_as_single_rows_do(
+def test_queries_of_the_file_match_a_plain_list_of_rows(
     lots: list[tuple[dict[str, object], list[int]]], share: int
 ) -> None:
     rows = rows_of(lots)
@@ -166,7 +166,7 @@ def test_chunks_of_columns_answer_as_single_rows_do(
 
 @settings(max_examples=nightly.size(25, 60), deadline=None, derandomize=True)
 @given(lots, st.integers(1, 60))
-def test_the_buffer_answers_as_the_file_will(
+def test_queries_of_the_buffer_match_a_plain_list_of_rows(
     lots: list[tuple[dict[str, object], list[int]]], before_id: int
 ) -> None:
     rows = rows_of(lots)

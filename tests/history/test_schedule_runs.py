@@ -1,4 +1,4 @@
-"""What the history knows of schedules: runs by occurrence, and events."""
+"""Tests the history of schedules: their runs by occurrence, and their events."""
 
 import sqlite3
 from collections.abc import AsyncIterator
@@ -42,7 +42,7 @@ async def ids(history: History, *asked: object) -> list[int]:
 
 
 async def test_runs_are_found_by_schedule_and_occurrence(history: History) -> None:
-    # Two runs of minute 3, as after a backfill; jobs of no schedule in between.
+    # Minute 3 has two runs, as after a backfill. Other jobs lie between them.
     rows = [run(n, "a", n) for n in (1, 2, 3)] + [run(4, "", 3), run(5, "b", 3), run(6, "a", 3)]
     for is_on_disk in (False, True):
         if is_on_disk:
@@ -58,7 +58,7 @@ async def test_runs_are_found_by_schedule_and_occurrence(history: History) -> No
         assert await ids(history, "") == []
 
 
-async def test_a_run_that_ended_twice_is_told_as_it_ended_last(history: History) -> None:
+async def test_a_run_that_ended_twice_shows_its_last_outcome(history: History) -> None:
     history.add(1, lot([run(1, "a", 1, status="failed")]))
     await history.flushed(1)
     history.add(2, lot([run(1, "a", 1, status="completed", index=2)]))
@@ -67,7 +67,7 @@ async def test_a_run_that_ended_twice_is_told_as_it_ended_last(history: History)
     assert [row.status for row in await history.runs("a")] == ["completed"]
 
 
-async def test_events_are_told_newest_first_and_a_replay_adds_none(path: Path) -> None:
+async def test_events_are_listed_newest_first_and_a_replay_adds_none(path: Path) -> None:
     history = History.open(path, retention_ms=0)
     told = [event(n, "a" if n % 2 else "b") for n in range(1, 8)]
     history.add_schedule_events(3, told[:4])

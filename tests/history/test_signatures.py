@@ -1,4 +1,4 @@
-"""A search reads the chunks that have what it looks for, and few others."""
+"""Tests that a search reads the chunks with matching jobs, and few others."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ OF_RED = QueueSet(beginnings=("red.",))
 
 @pytest.fixture
 def store(tmp_path: Path) -> Store:
-    """In every chunk a job failed, one is of queue `mail`, one has the tag `eu`; in the first it is
-    the same one."""
+    """Each chunk has a failed job, a job in the queue `mail` and a job with the tag `eu`. Only the
+    first chunk has one job with all three properties."""
     store = Store(tmp_path / "history.sqlite", cache_bytes=0)
     for n in range(CHUNKS):
         first = (n + 1) << 12
@@ -41,7 +41,7 @@ def store(tmp_path: Path) -> Store:
     [Query("failed", "mail"), Query("failed", tag="eu"), Query(None, "mail", None, "eu"),
      Query("failed", "mail", "rare", "eu"), Query("completed", "mail", None, "eu")],
 )  # fmt: skip
-def test_chunks_that_have_it_all_but_not_in_one_job_stay_unread(
+def test_chunks_where_no_single_job_matches_all_filters_are_not_read(
     store: Store, query: Query, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[int] = []
@@ -64,12 +64,12 @@ def test_chunks_of_others_stay_unread(tmp_path: Path, monkeypatch: pytest.Monkey
     assert ([row.job_id for row in found], read) == ([1 << 12], [1])
 
 
-def test_signatures_go_with_their_chunks(store: Store) -> None:
+def test_signatures_are_pruned_with_their_chunks(store: Store) -> None:
     store.prune(1, CHUNKS - 1)
     assert store.db.execute("SELECT count(*) FROM signature").fetchone() == (1,)
 
 
-def test_a_chunk_of_too_many_kinds_has_none() -> None:
+def test_a_chunk_with_too_many_distinct_labels_has_no_signature() -> None:
     names = [f"task-{n}" for n in range(chunk_signatures_for_search.BYTES_MAX)]
     columns = ["completed"] * len(names), ["default"] * len(names), names, [()] * len(names)
     assert chunk_signatures_for_search.of(*columns) is None
@@ -82,7 +82,7 @@ def test_a_chunk_of_too_many_kinds_has_none() -> None:
 def test_a_search_by_notes_reads_the_chunks_that_have_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wanted: Search
 ) -> None:
-    """Also those that nobody has summed up yet; and none of jobs without notes."""
+    """The search also covers chunks that are not indexed yet, and skips those without notes."""
     store = Store(tmp_path / "history.sqlite", cache_bytes=0)
     for n in range(CHUNKS):
         said = "Seven, of 7" if n == 7 else "others"
@@ -97,10 +97,10 @@ def test_a_search_by_notes_reads_the_chunks_that_have_them(
     assert store.db.execute("SELECT count(*) FROM noted").fetchone() == (0,)
 
 
-def test_what_is_nowhere_is_told_by_the_index(
+def test_the_index_alone_answers_a_search_without_matches(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No chunk is looked at for it, and a chunk that came since is."""
+    """The search examines no chunk, but still finds a chunk that is written later."""
     asked: list[str] = []
     read = store._read
     monkeypatch.setattr(store, "_read", lambda sql, args=(): asked.append(sql) or read(sql, args))
@@ -113,8 +113,8 @@ def test_what_is_nowhere_is_told_by_the_index(
         assert [row.job_id for row in store.page(query, 1 << 62, 9)[0]] == [7]
 
 
-def test_the_index_forgets_what_is_gone(store: Store) -> None:
-    """In the first step after that."""
+def test_the_index_drops_pruned_chunks(store: Store) -> None:
+    """The next pass of the merger removes them."""
     for n in range(40, 80):
         store.write(ended([job(n + 1 << 12, n, finished_ms=9)]), n, durable=False)
     store.prune(5, 99)

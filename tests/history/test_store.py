@@ -1,4 +1,4 @@
-"""The history's file: chunks, damage, a full disk."""
+"""Tests the history's SQLite file: chunks, damage and a full disk."""
 
 import os
 import random
@@ -61,7 +61,7 @@ def of_something_else(path: Path) -> None:
 
 
 def rot(path: Path, change: str, table: str = "chunk") -> None:
-    """What a disk does, so that only a checksum tells."""
+    """Changes stored data in a way that SQLite itself does not notice."""
     db = sqlite3.connect(path)
     db.execute(f"UPDATE {table} SET {change}")
     db.commit()
@@ -96,10 +96,10 @@ def test_a_file_that_cannot_be_used_is_named_with_the_fix(
     assert not path.is_file() or path.read_bytes() == before
 
 
-async def test_damage_that_stays_is_an_error_and_not_an_absent_job(
+async def test_a_damaged_schedule_event_raises_instead_of_being_omitted(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """No chunk that could be set aside: of events nobody can say what would be lacking."""
+    """Unlike a damaged chunk, a damaged event cannot be set aside and recorded as a gap."""
     history = History.open(path, 0)
     history.add_schedule_events(1, [PastEvent(1, "s", 1, "paused")])
     await history.flushed(1)
@@ -113,7 +113,7 @@ async def test_damage_that_stays_is_an_error_and_not_an_absent_job(
     await history.close()
 
 
-async def test_a_damaged_chunk_is_set_aside_and_what_it_held_is_lacking(path: Path) -> None:
+async def test_a_damaged_chunk_is_set_aside_and_its_range_becomes_a_gap(path: Path) -> None:
     history, told = History.open(path, 0), list[int]()
     history.on_gap(lambda: told.append(1))
     for index, job_id in ((5, 1), (6, 2 * BAND), (7, 3 * BAND)):
@@ -131,7 +131,7 @@ async def test_a_damaged_chunk_is_set_aside_and_what_it_held_is_lacking(path: Pa
     await history.close()
 
 
-async def test_a_replay_goes_on_beside_a_damaged_chunk(path: Path) -> None:
+async def test_a_replay_works_despite_a_damaged_chunk(path: Path) -> None:
     history = History.open(path, 0)
     history.add(5, lot([job(1, 5)]))
     await history.flushed(5)
@@ -162,7 +162,8 @@ def test_a_write_that_meets_a_full_disk_leaves_nothing_half_done(path: Path) -> 
 
 
 def test_a_durable_write_writes_even_where_nothing_changes(path: Path) -> None:
-    """What a commit does not write it does not sync either, nor what was written before it."""
+    """SQLite does not sync for a commit that writes nothing, so earlier writes would stay
+    unsynced."""
     store = Store(path)
     log = path.with_name(path.name + "-wal")
     store.write(ended([job(1)]), 1, durable=False, complete_to=1)
@@ -187,7 +188,7 @@ def test_a_file_without_a_count_of_syncs_gets_one(path: Path) -> None:
     store.close()
 
 
-def test_only_the_owner_can_read_the_file_and_what_lies_beside_it(path: Path) -> None:
+def test_only_the_owner_can_read_the_file_and_its_side_files(path: Path) -> None:
     def modes() -> dict[str, int]:
         return {each.name[14:]: each.stat().st_mode & 0o777 for each in path.parent.iterdir()}
 

@@ -1,4 +1,4 @@
-"""What jobs have paid adds up to the same, whoever asks by what."""
+"""Tests that the costs of jobs add up to the same total by task, by queue and by tenant."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TENANTS = ("red", "blue")
 
 
 def _rows_of_jobs(count: int) -> list[FinishedJob]:
-    """Every seventh worker says no price; of each twelfth job an attempt has failed before."""
+    """Every seventh job has no price, and every twelfth has a failed earlier attempt."""
     rng, made = random.Random(3), list[FinishedJob]()
     steady = rate_of({"price": "0.37/h"}, 7)
     cheap = rate_of({"price": "0.11/h", "price.regular": "0.37/h", "preemptible": "true"}, 7)

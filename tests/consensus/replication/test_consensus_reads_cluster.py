@@ -1,4 +1,4 @@
-"""Linearizable reads of real nodes over loopback: followers, failover, and a leader cut off."""
+"""Tests linearizable reads on real nodes over loopback, including failovers and partitions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cluster.consensus import ProposalOutcome, ReadError, ReadFailure, Role
 
 
 def cut_off(node: TestNode) -> None:
-    """From now on nothing leaves the node and nothing reaches it, and nobody is told."""
+    """Silently drops all messages to and from the node from now on."""
     mesh = node.consensus._core.network  # type: ignore[union-attr]
     mesh.send = lambda *_: True  # type: ignore[method-assign]
 
@@ -51,7 +51,7 @@ async def test_a_leader_that_is_cut_off_reads_nothing(tmp_path: Path) -> None:
         cut_off(old)
         new = await cluster.leader(but=old)
         assert (await new.propose(b"new"))[0] is ProposalOutcome.APPLIED
-        assert old.consensus.role is Role.LEADER  # it still believes so
+        assert old.consensus.role is Role.LEADER  # It has not noticed the new leader.
         with pytest.raises(ReadError) as caught:
             await old.consensus.read_index(300)
         assert caught.value.reason is ReadFailure.NO_QUORUM
@@ -80,7 +80,7 @@ async def test_without_a_quorum_a_read_ends_with_the_reason(tmp_path: Path) -> N
             await follower.consensus.stop()
         with pytest.raises(ReadError):
             await leader.consensus.read_index(100)
-        assert leader.machine.entries == [b"one"]  # what it has can still be looked at
+        assert leader.machine.entries == [b"one"]  # Stale reads still work.
 
 
 async def test_reads_end_when_the_node_stops(tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ async def test_reads_end_when_the_node_stops(tmp_path: Path) -> None:
             await node.consensus.read_index(1000)
 
 
-async def test_a_reader_that_gave_up_hurts_nobody(tmp_path: Path) -> None:
+async def test_a_cancelled_read_does_not_affect_other_reads(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as cluster:
         await cluster.commit(b"one")
         leader = await cluster.leader()

@@ -1,4 +1,4 @@
-"""Most messages only move the log on, and are taken without a whole run: with the same results."""
+"""Tests that Raft's fast path (short runs) gives the same results as a full run of the core."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PAIRS = ("ab", "ba", "ac", "ca", "bc", "cb")
 
 
 class Story:
-    """Chance decides what happens, whatever comes of it: so two nets go through the same."""
+    """A seeded sequence of random events, so that two networks can receive the same events."""
 
     def __init__(self, net: Net, seed: int) -> None:
         self._net, self._rng = net, random.Random(seed)
@@ -29,7 +29,7 @@ class Story:
             node.core._wake = partial(self._woken.setdefault, node.core)
 
     def step(self) -> object:
-        """What can be seen after it."""
+        """Runs one random event, and returns the nodes' states and the messages in flight."""
         self._happen()
         while self._woken:
             self._woken.popitem()[0].run()
@@ -55,7 +55,7 @@ class Story:
             node.core.run()
         elif chance < 0.98:
             net.now += 0.05
-            self._woken |= dict.fromkeys(each.core for each in net.nodes.values())  # by timers
+            self._woken |= dict.fromkeys(each.core for each in net.nodes.values())  # timers fire
         elif chance < 0.99:
             node.campaign()
         else:
@@ -64,7 +64,7 @@ class Story:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_short_runs_come_to_the_same_as_whole_ones(
+def test_short_runs_give_the_same_results_as_full_runs(
     seed: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     try_fast_path, short = Core.try_fast_path, 0
@@ -75,7 +75,7 @@ def test_short_runs_come_to_the_same_as_whole_ones(
         short += is_short
         return is_short
 
-    monkeypatch.setattr(incarnation, "token", bytes)  # which messages tell
+    monkeypatch.setattr(incarnation, "token", bytes)  # Messages contain these random tokens.
     monkeypatch.setattr(data_folder_identity, "token", bytes)
     monkeypatch.setattr(Core, "try_fast_path", counted)
     monkeypatch.setattr(core_module, "DEFERRED_ENTRIES_MAX", 0)  # It changes when entries apply.

@@ -1,4 +1,4 @@
-"""An entry that takes long is applied over several turns, and nobody takes a half for a whole."""
+"""Tests that a slow entry is applied over several loop turns, and is never seen half-applied."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STEPS = 5
 
 
 class SlowMachine(ListMachine):
-    """Books every entry in steps; in between it holds a part of the next one."""
+    """Applies each entry in steps. Between the steps, its state contains a placeholder."""
 
     def apply_in_steps(self, entry: bytes, index: int) -> Generator[None, None, object]:
         self.entries.append(b"a part")
@@ -32,11 +32,11 @@ class SlowMachine(ListMachine):
 
 @pytest.fixture(autouse=True)
 def _no_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every step ends a slice."""
+    """Makes every step use up the applier's time slice."""
     monkeypatch.setattr(applier, "SLICE_S", -1.0)
 
 
-def test_others_run_while_an_entry_is_booked(
+def test_the_applier_yields_between_the_steps_of_an_entry(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path, peers=(), machine=SlowMachine())
@@ -56,10 +56,10 @@ def test_others_run_while_an_entry_is_booked(
     assert world.machine.entries == [b"x"]
 
 
-def test_who_waits_for_an_entry_has_a_turn_before_the_next(
+def test_the_applier_yields_after_a_long_entry_before_it_starts_the_next(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Else a backlog of long entries would never show him a whole state."""
+    """Otherwise a waiter would never see a consistent state during a backlog of long entries."""
     world = World(monkeypatch, tmp_path, peers=(), machine=SlowMachine())
     world.run()
     world.pass_time(0.1)
@@ -77,10 +77,10 @@ def test_who_waits_for_an_entry_has_a_turn_before_the_next(
     assert world.machine.entries == [b"x", b"y"]
 
 
-def test_a_node_that_ends_gives_up_the_entry(
+def test_a_failing_node_abandons_a_half_applied_entry(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Who waits for it to be whole is released; its half never counts as a state."""
+    """Waiters for the entry are released, and the partial state never counts as consistent."""
     world = World(monkeypatch, tmp_path, peers=(), machine=SlowMachine())
     world.run()
     world.pass_time(0.1)
@@ -115,7 +115,7 @@ async def test_a_snapshot_waits_for_the_whole_entry(tmp_path: Path) -> None:
         assert again.machine.entries == [b"first", b"second"]
 
 
-async def test_a_fork_and_an_entry_do_not_share_a_turn(
+async def test_the_core_does_not_run_during_the_fork_for_a_snapshot(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     async with running(tmp_path, 1, **SMALL) as cluster:

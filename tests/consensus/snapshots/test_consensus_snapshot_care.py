@@ -1,4 +1,4 @@
-"""Snapshots that go wrong while a node runs: hung writers, rotten files, history that lags."""
+"""Tests snapshot faults on a running node: hung writers, corrupt files and a lagging history."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def flip(path: Path) -> None:
     path.write_bytes(data)
 
 
-async def test_a_writer_that_hangs_is_ended(
+async def test_a_hung_snapshot_writer_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshotter_module, "HUNG_AFTER_S", 0.3)
@@ -60,8 +60,8 @@ async def test_a_writer_that_hangs_is_ended(
         assert await node.consensus.snapshot_now() == node.consensus.applied_index
 
 
-async def test_a_snapshot_is_of_the_moment_it_was_asked_for(tmp_path: Path) -> None:
-    """Entries applied before the writer has begun would be applied twice after a restart."""
+async def test_entries_applied_during_a_snapshot_are_not_applied_twice(tmp_path: Path) -> None:
+    """If the snapshot contained entries beyond its index, a restart would apply them again."""
     async with running(tmp_path, 1, **SMALL) as cluster:
         node = await cluster.leader()
         await cluster.commit(*entries(0, 20))
@@ -74,7 +74,7 @@ async def test_a_snapshot_is_of_the_moment_it_was_asked_for(tmp_path: Path) -> N
         await until(lambda: node.machine.entries == entries(0, 70))
 
 
-async def test_history_that_cannot_be_written_holds_the_log_and_then_the_node(
+async def test_an_unwritable_history_blocks_compaction_and_then_counts_as_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshotter_module, "HISTORY_WAIT_S", 0.1)
@@ -103,7 +103,7 @@ async def test_history_that_cannot_be_written_holds_the_log_and_then_the_node(
 
 
 @pytest.mark.parametrize("is_unreadable", [False, True])
-async def test_a_leader_does_not_send_a_rotten_snapshot_for_ever(
+async def test_a_leader_replaces_a_corrupt_snapshot_instead_of_resending_it(
     tmp_path: Path, is_unreadable: bool
 ) -> None:
     async with running(tmp_path, 3, **SMALL) as cluster:
@@ -128,7 +128,7 @@ async def test_a_leader_does_not_send_a_rotten_snapshot_for_ever(
 
 
 def break_reading(node: TestNode, index: int) -> None:
-    """Sectors of that file that the disk cannot read any more."""
+    """Makes every read of the snapshot at `index` fail with an I/O error."""
     core = node.consensus._core
     assert core is not None
     store = core.replicator.snapshots
@@ -191,7 +191,7 @@ def test_a_snapshot_beyond_4_gib_is_sent_from_any_offset(tmp_path: Path) -> None
 
 
 class Sparse(MemoryStorage):
-    """Takes writes at any offset and remembers where they were."""
+    """Accepts writes at any offset, and records only where each write ends."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -206,8 +206,8 @@ class Sparse(MemoryStorage):
         self.ends.append(offset + sum(map(len, parts)))  # type: ignore[call-overload]
 
 
-def test_b9_a_segment_beyond_4_gib_goes_on(tmp_path: Path) -> None:
-    """The library's journal stops there with the entry in memory and not on disk (B9)."""
+def test_b9_a_segment_can_grow_beyond_4_gib(tmp_path: Path) -> None:
+    """PySyncObj's journal fails at 4 GiB, with the entry in memory but not on disk (B9)."""
     storage = Sparse()
     storage.make_folder(Path("/j"))
     files = SegmentFiles(storage, Path("/j"), CLUSTER, Recovered(), 6 << 30, fsync=True)
@@ -221,7 +221,7 @@ def test_b9_a_segment_beyond_4_gib_goes_on(tmp_path: Path) -> None:
 
 
 class LoadingMachine(ListMachine):
-    """Loads beside the running state."""
+    """Loads a snapshot into a separate state, and records which threads load and adopt it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -241,7 +241,7 @@ class LoadingMachine(ListMachine):
         return adopt
 
 
-async def test_a_received_snapshot_is_loaded_aside_and_adopted_on_the_loop(tmp_path: Path) -> None:
+async def test_a_snapshot_is_loaded_in_a_thread_and_adopted_on_the_loop(tmp_path: Path) -> None:
     async with running(tmp_path, 3, **SMALL) as cluster:
         await cluster.commit(*entries(0, 5))
         leader = await cluster.leader()
@@ -262,7 +262,7 @@ async def test_a_received_snapshot_is_loaded_aside_and_adopted_on_the_loop(tmp_p
         assert machine.threads[1:] == [main]
         await until(lambda: len(machine.dropped) == 1)
         await node.consensus.stop()
-        again = LoadingMachine()  # and so it is at a start: the loop may belong to another program
+        again = LoadingMachine()  # The same holds at a start, as the loop may be another program's.
         cluster.nodes[cluster.nodes.index(node)] = node = TestNode(node.config, again)
         await node.consensus.start()
         assert again.threads[0] != main

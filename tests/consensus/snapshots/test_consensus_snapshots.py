@@ -1,4 +1,4 @@
-"""Snapshots: taken, sent, installed, damaged, and what a node does with each."""
+"""Tests how a node takes, sends and installs snapshots, and how it handles damaged ones."""
 
 from __future__ import annotations
 
@@ -80,15 +80,14 @@ async def test_journal_growth_starts_a_snapshot(tmp_path: Path) -> None:
 
 
 async def test_no_snapshot_is_taken_while_the_log_is_replayed(tmp_path: Path) -> None:
-    """It would cover next to nothing. Found by killing nodes again and again: each restart took
-    one at its first step, counted the growth as dealt with, and had more to replay than the last.
-    """
+    """Such a snapshot would cover almost nothing. When a node was killed repeatedly, each restart
+    took one at once, reset the growth counter, and left more to replay than the last."""
     async with running(tmp_path, 3, **SMALL) as cluster:
         await cluster.commit(*entries(0, 100))
         await cluster.all_equal()
         for node in cluster.nodes:
             await node.consensus.stop()
-        # Without its note of what is committed it applies nothing alone.
+        # Without the stored commit index, the node cannot apply entries until it has a quorum.
         (cluster.nodes[0].config.data_dir / "journal" / "durable.mark").unlink()
         node = await cluster.restart(0, snapshot_journal_bytes=1000)
         last = node.consensus.status()["last_index"]
@@ -120,7 +119,7 @@ async def test_a_follower_behind_the_log_gets_the_snapshot(tmp_path: Path) -> No
         assert await cluster.all_equal() == entries(0, 210)
 
 
-async def test_a_new_leader_needs_no_follower_from_before_its_snapshot(tmp_path: Path) -> None:
+async def test_a_follower_that_the_quorum_needs_catches_up_by_snapshot(tmp_path: Path) -> None:
     """With one node down, the other follower is needed for the quorum while it installs (C4)."""
     async with running(tmp_path, 3, **SMALL) as cluster:
         leader = await cluster.leader()
@@ -152,7 +151,7 @@ async def test_b4_a_failing_snapshot_changes_nothing(tmp_path: Path) -> None:
 
 
 async def test_a_failed_snapshot_leaves_no_file_and_is_tried_again(tmp_path: Path) -> None:
-    """Half a file on a full disk would take what the journal needs, until the next restart."""
+    """On a full disk, a partial file would occupy the journal's space until the next restart."""
     async with running(tmp_path, 1, **SMALL) as cluster:
         node = await cluster.leader()
         await cluster.commit(*entries(0, 50))
@@ -236,7 +235,7 @@ async def test_a_lost_journal_beside_a_snapshot_is_refused(tmp_path: Path) -> No
 
 
 async def test_a_crash_between_snapshot_and_log_loses_nothing(tmp_path: Path) -> None:
-    """B3: the file has its name, the log was not shortened; the library would clear the log."""
+    """B3: the snapshot is published but the log is not compacted. PySyncObj would clear the log."""
     async with running(tmp_path, 1, **SMALL) as cluster:
         node = await cluster.leader()
         await cluster.commit(*entries(0, 30))
@@ -251,8 +250,8 @@ async def test_a_crash_between_snapshot_and_log_loses_nothing(tmp_path: Path) ->
         assert node.machine.restored == 1
 
 
-async def test_no_snapshot_counts_before_the_machine_is_ready_for_it(tmp_path: Path) -> None:
-    """A crash while the machine saves its history: everything is replayed from the log."""
+async def test_a_snapshot_is_not_published_before_the_history_is_saved(tmp_path: Path) -> None:
+    """After a crash while the machine saves its history, the node replays the whole log."""
     async with running(tmp_path, 1, **SMALL) as cluster:
         node = await cluster.leader()
         await cluster.commit(*entries(0, 30))
@@ -332,7 +331,7 @@ def test_a_writer_whose_node_is_gone_stops(tmp_path: Path) -> None:
 
 
 class Stream:
-    """A sender and a receiver with nothing but this list between them."""
+    """A snapshot sender and a receiver, between which the test passes the chunks."""
 
     def __init__(self, folder: Path, content: list[bytes]) -> None:
         source, target = folder / "source", folder / "target"
@@ -369,7 +368,7 @@ class Stream:
 
 
 @pytest.mark.parametrize("fault", ["none", "loss", "repeat", "reorder"])
-def test_a_stream_survives(tmp_path: Path, fault: str) -> None:
+def test_a_transfer_survives_lost_repeated_and_reordered_chunks(tmp_path: Path, fault: str) -> None:
     content = [os.urandom(333) for _ in range(20)]
     stream = Stream(tmp_path, content)
     for turn in range(200):
@@ -400,7 +399,7 @@ def test_a_stream_with_a_damaged_file_is_not_published(tmp_path: Path) -> None:
     assert list_snapshots(stream.target) == []
 
 
-def test_a_transfer_goes_on_where_it_was_after_a_reconnect(tmp_path: Path) -> None:
+def test_a_transfer_resumes_at_its_offset_after_a_reconnect(tmp_path: Path) -> None:
     stream = Stream(tmp_path, [b"x" * 2000])
     for _ in range(3):
         for chunk, data in stream.pump():
