@@ -1,4 +1,4 @@
-"""Time ran ahead and is set back: what keeps its moment, what keeps its delay, what runs again."""
+"""Tests how jobs, keys and schedules are corrected when time ran ahead and is set back."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ backs_ms = st.sampled_from((1, 40, 900, 7_000, 80_000, 86_400_000))
 
 
 def play(parts: list[tuple[Script, int]]) -> tuple[State, list[bytes]]:
-    """Each part, and then time is set back by so much."""
+    """Applies each script and then sets the time back by `back_ms`. Returns the state and log."""
     state, log = State(), [c.encode_batch(c.Batch(1, 1_000, [c.RaiseLevel(HIGHEST_LEVEL)]))]
     book(state, log[0])
     for script, back_ms in parts:
@@ -59,7 +59,7 @@ def test_replicas_agree_about_a_time_that_was_set_back(
     assert dump(twin) == dump(state)
 
 
-# What becomes of each moment. Time is right at RIGHT_MS, leaps three days ahead and comes back.
+# In these tests the clock is correct at RIGHT_MS, jumps three days ahead and is then set back.
 
 DAY_MS, HOUR_MS = 86_400_000, 3_600_000
 RIGHT_MS = 1_795_000_000_123
@@ -67,7 +67,7 @@ WRONG_MS = RIGHT_MS + 3 * DAY_MS
 
 
 class Cluster:
-    """A machine, and the clock of its leader."""
+    """A state machine together with its leader's clock."""
 
     def __init__(self) -> None:
         self.state = State()
@@ -89,7 +89,7 @@ class Cluster:
         self.does()
 
     def comes_back(self, after_ms: int = 6_000) -> None:
-        """So long after the leap."""
+        """Sets the time back, `after_ms` after the jump."""
         self.now_ms += after_ms
         self.does()
         self.now_ms -= 3 * DAY_MS
@@ -100,7 +100,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("count", [1, 20], ids=["row", "block"])
-def test_a_moment_that_was_said_before_stays_and_waits_again(count: int) -> None:
+def test_a_due_time_from_before_the_jump_is_kept_and_the_job_waits_again(count: int) -> None:
     cluster = Cluster()
     soon = cluster.submits(count=count, run_at_ms=RIGHT_MS + HOUR_MS)
     far = cluster.submits(count=count, run_at_ms=RIGHT_MS + 9 * DAY_MS)
@@ -116,7 +116,7 @@ def test_a_moment_that_was_said_before_stays_and_waits_again(count: int) -> None
 
 
 @pytest.mark.parametrize("count", [1, 20], ids=["row", "block"])
-def test_a_delay_that_was_said_meanwhile_keeps_what_is_left(count: int) -> None:
+def test_a_delay_from_during_the_jump_keeps_its_remaining_time(count: int) -> None:
     cluster = Cluster()
     cluster.leaps()
     delayed = cluster.submits(
@@ -139,14 +139,14 @@ def test_retries_keep_their_delay_and_running_jobs_their_time() -> None:
     cluster.does(c.AssignJobs(1, [retried]))
     failure = c.JobFailure(retried, 1, "E", "m", WRONG_MS + 30_000)
     cluster.does(c.FailJobs(1, [failure]))
-    assert cluster.job(before).timer is None  # overdue, by the leap alone
+    assert cluster.job(before).timer is None  # overdue only because of the jump
     cluster.comes_back()
     assert cluster.job(retried).run_at_ms == RIGHT_MS + 30_000
     timer = cluster.job(before).timer
     assert timer is not None and timer.due_ms == RIGHT_MS + HOUR_MS + OVERDUE_GRACE_MS
 
 
-def test_keys_are_kept_for_as_long_as_was_left() -> None:
+def test_unique_and_idempotency_keys_keep_their_remaining_lifetime() -> None:
     cluster = Cluster()
     cluster.leaps()
     group = c.JobGroup(JobSpec("t", "q"), [b"1"], unique_keys=["u"], unique_ttl_ms=HOUR_MS)
@@ -160,13 +160,13 @@ def test_keys_are_kept_for_as_long_as_was_left() -> None:
     assert not tables.requests and not tables.uniques
 
 
-def test_what_was_stamped_before_changes_nothing_and_nobody_sets_back_twice() -> None:
+def test_batches_from_before_a_setback_and_repeated_setbacks_are_rejected() -> None:
     cluster = Cluster()
     cluster.leaps()
     late = c.encode_batch(c.Batch(1, cluster.now_ms, [c.PurgeDead([])], 0))
     opening = c.encode_batch(
         c.Batch(2, cluster.now_ms, [], 0)
-    )  # of a leader that has not applied it
+    )  # from a new leader that has not applied the setback
     cluster.comes_back()
     now_ms = cluster.state.now_ms
     assert book(cluster.state, late)[0] == [Rejected.STALE_EPOCH]
@@ -176,7 +176,7 @@ def test_what_was_stamped_before_changes_nothing_and_nobody_sets_back_twice() ->
     assert book(cluster.state, c.encode_batch(twice))[0] == [Rejected.CONFLICT] * 2
 
 
-# Schedules: each night at an hour that is a multiple of a day from RIGHT_MS + HOUR_MS.
+# The schedule in these tests fires once a day, starting at NIGHT_MS.
 
 NIGHT_MS = RIGHT_MS + HOUR_MS
 
@@ -200,7 +200,7 @@ def nightly(cluster: Cluster, overlap: str = "allow_all") -> ScheduleRow:
     return row
 
 
-def test_a_schedule_goes_on_where_time_went_wrong() -> None:
+def test_a_schedule_resumes_from_where_the_clock_jumped() -> None:
     cluster = Cluster()
     row = nightly(cluster)
     cluster.leaps()
@@ -208,7 +208,7 @@ def test_a_schedule_goes_on_where_time_went_wrong() -> None:
     third_ms, next_ms = NIGHT_MS + 2 * DAY_MS, NIGHT_MS + 3 * DAY_MS
     fire = c.FireSchedule("n", NIGHT_MS, next_ms, 0, next_ms, [], [third_ms], merged)
     cluster.does(fire)
-    assert row.next_fire_ms == next_ms  # three nights without a backup
+    assert row.next_fire_ms == next_ms  # the schedule would now miss three nights
     cluster.comes_back()
     assert (row.accounted_ms, list(cluster.state.needs_replan)) == (RIGHT_MS, ["n"])
     cluster.does(c.ReplanSchedule("n", row.version, next_ms, NIGHT_MS, NIGHT_MS, "clock"))
@@ -220,7 +220,7 @@ def test_a_schedule_goes_on_where_time_went_wrong() -> None:
         events = [event for _, event in cluster.effects.schedule_events]
         ran += [(event.kind, event.reason) for event in events]
     assert ran == [("launched", ""), ("launched", ""), ("skipped", "ran_ahead"), ("launched", "")]
-    assert row.ran_ahead is not None  # for a while, should time run ahead again
+    assert row.ran_ahead is not None  # kept for a while, in case the clock jumps again
     at_ms = row.next_fire_ms
     cluster.now_ms = at_ms + 40 * DAY_MS
     cluster.does(
@@ -229,7 +229,7 @@ def test_a_schedule_goes_on_where_time_went_wrong() -> None:
     assert row.ran_ahead is None
 
 
-def test_what_ran_ahead_is_known_when_time_runs_ahead_once_more() -> None:
+def test_an_early_run_is_not_repeated_when_the_clock_jumps_again() -> None:
     cluster = Cluster()
     row = nightly(cluster)
     first_ms = NIGHT_MS + DAY_MS
@@ -244,7 +244,7 @@ def test_what_ran_ahead_is_known_when_time_runs_ahead_once_more() -> None:
     assert split_off_early_runs(row, [NIGHT_MS, first_ms]) == ([NIGHT_MS], [first_ms])
 
 
-def test_an_occurrence_that_was_due_by_the_leap_alone_waits_again() -> None:
+def test_an_occurrence_that_was_due_only_because_of_the_jump_waits_again() -> None:
     cluster = Cluster()
     row = nightly(cluster)
     cluster.leaps()
@@ -254,13 +254,13 @@ def test_an_occurrence_that_was_due_by_the_leap_alone_waits_again() -> None:
     assert not cluster.state.due_schedules and not cluster.state.needs_replan
 
 
-def test_a_busy_schedule_repeats_nothing_of_a_long_wrong_time() -> None:
-    """More runs than are remembered one by one."""
+def test_a_busy_schedule_repeats_no_early_run_after_a_long_jump() -> None:
+    """The schedule has more early runs than it can remember individually."""
     cluster = Cluster()
     row = nightly(cluster)
     cluster.leaps()
     next_ms = NIGHT_MS + 3 * DAY_MS
-    for _ in range(40):  # some of them late, as far as the plan allows; then one a minute
+    for _ in range(40):  # one run per minute
         fire = c.FireSchedule("n", row.next_fire_ms, next_ms, 0, next_ms)
         cluster.does(fire)
         (job,) = cluster.state.tables.jobs
@@ -279,8 +279,8 @@ def test_a_busy_schedule_repeats_nothing_of_a_long_wrong_time() -> None:
     assert (left, len(ran)) == ([NIGHT_MS + DAY_MS], 39)
 
 
-def test_what_still_waited_for_its_turn_has_not_run() -> None:
-    """As above, but the last ones wait for each other."""
+def test_buffered_occurrences_do_not_count_as_early_runs() -> None:
+    """Like the previous test, but the last occurrences are buffered behind an unfinished run."""
     cluster = Cluster()
     row = nightly(cluster, "buffer_all")
     cluster.leaps()
@@ -300,7 +300,7 @@ def test_what_still_waited_for_its_turn_has_not_run() -> None:
     assert split_off_early_runs(row, [ran, *waiting]) == (waiting, [ran])
 
 
-def test_an_interval_that_was_defined_meanwhile_began_when_it_was() -> None:
+def test_an_interval_defined_during_the_jump_has_its_anchor_corrected() -> None:
     cluster = Cluster()
     cluster.leaps()
     named_ms = (WRONG_MS + HOUR_MS) // 1000 * 1000
@@ -316,8 +316,8 @@ def test_an_interval_that_was_defined_meanwhile_began_when_it_was() -> None:
     assert list(cluster.state.needs_replan) == ["s"]
 
 
-def test_what_is_changed_before_its_next_occurrence_is_found_leaves_out_none() -> None:
-    """Whoever changes it names what came next in the wrong time; also once it has been found."""
+def test_a_schedule_that_is_changed_before_its_replan_skips_no_occurrence() -> None:
+    """The change carries a next run from the wrong time. After the replan, it is rejected."""
     cluster = Cluster()
     row = nightly(cluster)
     cluster.leaps()

@@ -53,7 +53,7 @@ class Node:
         return results
 
     def fire_timers(self, now_ms: int) -> bool:
-        """Whether any was due."""
+        """Fires the due timers, and returns whether there were any."""
         self.apply([], now_ms)
         return any(astuple(self._effects))
 

@@ -1,4 +1,4 @@
-"""Snapshots: cut anywhere, broken anywhere, and never larger in one piece than has to be."""
+"""Tests that snapshots load from any chunking, reject damage and keep their records small."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ RARE = (
     "_put_calendar", "_register", "_submit", "send_event", "_cancel",
     *("_submit_linked",) * 2, *("calling",) * 2, *("function",) * 6, *("_assign",) * 2,
 )  # fmt: skip
-TRIES = 600  # after which a section that is always empty is one that no move fills
+TRIES = 600  # A section that is still empty after this many tries is filled by no move.
 
 
 def leave_a_job_stopping(state: State) -> None:
@@ -51,8 +51,8 @@ def leave_a_job_stopping(state: State) -> None:
 
 @functools.cache
 def busy() -> bytes:
-    """With something in every section, made when the first test asks for it: of what may come next
-    it takes what empties no more sections than it fills."""
+    """Returns a snapshot with data in every section, built on first use. A greedy search keeps each
+    random batch that fills at least as many sections as it empties."""
     rng, every = random.Random(0), range(len(KINDS))
     names = [maker.__name__ for maker in KINDS]
     rare = [names.index(name) for name in RARE]
@@ -65,7 +65,7 @@ def busy() -> bytes:
     raised = Move(KINDS.index(pass_time), NUMBER_MAX, 0, 0, 0)  # to the highest level
     for step, chosen in [(0, [raised]), *((rng.randint(0, 7), moves(10)) for _ in range(60))]:
         book(state, encode_batch(batch_of(state, step, chosen)))
-    state.tables[AuditShares].keep(Entry(0, 0, "ann (red.k)", "act", ""))  # behind 10,000 others
+    state.tables[AuditShares].keep(Entry(0, 0, "ann (red.k)", "act", ""))  # an evicted entry
     state.tables[AuditDefinitions].keep(Definition(1, b"{}"))
     state.tables[Splits].put(Split(1, "c2", ("red",), ("n:1",), stage="done", cut_ms=1))
     data = dump(state)
@@ -85,7 +85,7 @@ def busy() -> bytes:
 
 
 def records(data: bytes) -> list[tuple[str, bytes]]:
-    """Sections and their records, length included."""
+    """Splits a snapshot into (section, record) pairs. Each record includes its length prefix."""
     found, at = [], 0
     while at < len(data):
         (length,) = LENGTH.unpack_from(data, at)
@@ -128,7 +128,7 @@ def test_a_truncated_snapshot_is_refused() -> None:
 @settings(deadline=None, max_examples=nightly.size(60, 300))
 @given(at=st.integers(0, 1 << 20), value=st.integers(0, 255))
 def test_a_damaged_byte_is_refused_or_harmless(at: int, value: int) -> None:
-    """Checksums are the business of consensus; here, nothing but ValueError may come out."""
+    """The consensus layer verifies checksums. Here, `load` may raise only ValueError."""
     try:
         restored = snapshot.load([garbled(busy(), at, value)])
     except ValueError:
@@ -209,13 +209,13 @@ def test_rows_that_do_not_fit_together_are_refused(field: str, value: object) ->
             part = record("jobs", body)
         parts.append(part)
     if field == "run_at_ms" and isinstance(value, int):
-        snapshot.load(parts)  # odd, but a number as any other
+        snapshot.load(parts)  # unusual, but a valid number
         return
     with pytest.raises(ValueError, match="snapshot"):
         snapshot.load(parts)
 
 
-def test_a_worker_that_holds_a_stranger_is_refused() -> None:
+def test_a_worker_that_holds_an_unknown_job_is_refused() -> None:
     state = State()
     apply(state, c.Batch(1, 1_000, [c.RegisterWorker(WorkerSpec("host", 1, ("*",), ()))]))
     state.tables.workers[1].running[9] = 1
@@ -239,7 +239,7 @@ def test_large_payloads_make_small_records() -> None:
     assert dump(restored) == dump(state)
 
 
-def test_jobs_of_one_moment_share_its_memory_after_a_restart() -> None:
+def test_jobs_share_equal_timestamps_in_memory_after_a_restart() -> None:
     state = State()
     for now_ms in (1_000_000, 2_000_000):
         group = c.JobGroup(JobSpec("mail"), [b""] * 3, now_ms + 5_000_000)

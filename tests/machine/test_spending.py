@@ -1,4 +1,4 @@
-"""Every attempt pays once for its time at a worker with a price, whatever its end."""
+"""Tests that each attempt is charged once for its time on a priced worker, however it ends."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ENDS: dict[str, tuple[c.Command, bool]] = {
 
 
 def tell(state: State, at_ms: int, *commands: c.Command) -> tuple[State, list[Finished]]:
-    """The state as a member has it that starts from a snapshot now, and which jobs ended."""
+    """Applies the commands. Returns the state, reloaded from a snapshot, and the finished jobs."""
     _, effects = apply.apply(state, c.Batch(1, at_ms, [*commands], state.setbacks))
     invariants.check(state)
     return snapshot.load([dump(state)]), effects.jobs_finished
@@ -55,13 +55,13 @@ def test_attempts_before_the_last_are_paid_for(end: str) -> None:
     assert not state.tables.spending
 
 
-def test_a_cancelled_job_has_paid_until_then() -> None:
+def test_a_cancelled_job_is_charged_until_its_cancellation() -> None:
     _, (finished,) = tell(begun(PRICED), 1 + HOUR_MS, c.CancelJobs([1], "enough"))
     assert finished.spent is not None
     assert (finished.spent.paid, finished.spent.wasted) == (3 * UNIT // 100, 0)
 
 
-def test_a_dead_letter_pays_for_its_second_life_alone() -> None:
+def test_a_retried_dead_letter_is_charged_only_for_its_new_attempts() -> None:
     fail = c.FailJobs(1, [c.JobFailure(1, 1, "E", "no", 0)])
     state, (first,) = tell(begun(PRICED), 1 + HOUR_MS, fail)
     view = views.job(state, 1)
@@ -77,7 +77,7 @@ def test_a_dead_letter_pays_for_its_second_life_alone() -> None:
 
 @pytest.mark.parametrize("level", [LEVEL_11 - 1, LEVEL_11])
 @pytest.mark.parametrize("deed", [c.RetryJobs, c.PurgeDead])
-def test_a_dead_letter_that_comes_back_by_an_undo_has_cost_what_it_had(
+def test_a_dead_letter_restored_by_an_undo_keeps_its_cost(
     deed: type[c.RetryJobs | c.PurgeDead], level: int
 ) -> None:
     fail = c.FailJobs(1, [c.JobFailure(1, 1, "E", "no", 0)])
@@ -93,14 +93,14 @@ def test_a_dead_letter_that_comes_back_by_an_undo_has_cost_what_it_had(
     assert view.spent == (first.spent if level >= LEVEL_11 else None)
 
 
-def test_what_attempts_used_is_told_with_the_end_of_their_job() -> None:
+def test_resource_usage_of_attempts_is_reported_when_the_job_ends() -> None:
     state, _ = tell(
         begun({}), 2, MeasureJobs(1, [1, 1, 9], [1, 2, 1], [7, 8, 9], [1 << 40, 0, 0], [0] * 3)
     )
     state, _ = tell(state, 3, ENDS["failed"][0], c.AssignJobs(2, [1]))
     state, _ = tell(
         state, 4, MeasureJobs(1, [1], [2], [5], [0], [0])
-    )  # of another worker's attempt
+    )  # this attempt belongs to another worker
     measure = MeasureJobs(2, [1], [2], [30], [0], [0])
     state, (finished,) = tell(state, 5, measure, measure, c.CompleteJobs(2, [1], [2]))
     assert finished.uses == (Use(1, 7, 1 << 40), Use(2, 30, 0))
@@ -109,7 +109,7 @@ def test_what_attempts_used_is_told_with_the_end_of_their_job() -> None:
 
 @pytest.mark.parametrize("end", ["failed", "completed"])
 def test_an_attempt_does_not_pay_for_time_without_a_slot(end: str) -> None:
-    """It waited for other jobs, or shared a call with them: those pay."""
+    """The attempt waited for other jobs or shared a call with them, so those jobs are charged."""
     ended = c.CompleteJobs(1, [1], [1]) if end == "completed" else ENDS[end][0]
     measure = MeasureJobs(1, [1], [1], [0], [0], [HOUR_MS * 3 // 4])
     state, _ = tell(begun(PRICED), 1 + HOUR_MS, measure)
@@ -120,21 +120,21 @@ def test_an_attempt_does_not_pay_for_time_without_a_slot(end: str) -> None:
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
-def test_attempts_that_go_with_their_worker_pay_for_no_more_than_its_slots(is_lost: bool) -> None:
-    """More ran there than it has slots: nobody can tell any more which of them had one when."""
+def test_attempts_on_a_removed_worker_are_charged_for_at_most_its_slots(is_lost: bool) -> None:
+    """The worker ran more attempts than it has slots, and it is unknown which held a slot when."""
     more = c.SubmitJobs([c.JobGroup(JobSpec("a"), [b""] * 8)])
     state, _ = tell(begun(PRICED), 1 + HOUR_MS, more, c.AssignJobs(1, [*range(2, 10)]))
     gone = c.RemoveWorker(1, lost=is_lost, reason="gone")
     state, _ = tell(state, 1 + 2 * HOUR_MS, gone)
     paid = [row.spent.paid for row in state.tables.spending.values() if row.spent is not None]
-    slot = 3 * UNIT // 100  # an hour of one
+    slot = 3 * UNIT // 100  # the price of one slot for an hour
     assert len(paid) == 9
-    assert paid[0] - paid[1] == slot  # it had its own while it was there alone
+    assert paid[0] - paid[1] == slot  # the first job ran alone for an hour
     assert 4.999 * slot < sum(paid) <= 5 * slot
 
 
 def test_cancelled_jobs_of_a_batch_share_its_slot() -> None:
-    """Cancelled at once, one after the other, or with others whose loss a leader tells apart."""
+    """The jobs are cancelled together or singly, fail as lost, or are lost with their worker."""
     worker = WorkerSpec("w", 1, ("*",), (), {"price": "0.12/h"})
     jobs = c.SubmitJobs([c.JobGroup(JobSpec("a"), [b""] * 10)])
     begin = (
@@ -162,7 +162,7 @@ def test_without_a_price_nothing_is_kept(labels: dict[str, str]) -> None:
     assert tell(state, 4, c.CompleteJobs(2, [1], [2]))[1][0].spent is None
 
 
-def test_a_level_that_does_not_know_the_table_keeps_none() -> None:
+def test_no_spending_is_recorded_at_an_older_feature_level() -> None:
     state, _ = tell(begun(PRICED, LEVEL_9), 2, ENDS["failed"][0])
     assert not state.tables.spending
 

@@ -1,4 +1,4 @@
-"""What takes long is booked in steps, and comes to the same."""
+"""Tests that long work on the state machine yields to the event loop and gives the same result."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ALIKE = c.SubmitJobs([c.JobGroup(SPEC, [b"{}"] * COUNT, expires_at_ms=9_000)])
 
 
 def steps_of(state: State, batch: c.Batch) -> Iterator[tuple[list[Result], Effects] | None]:
-    """None for each time that others may run; at the end what `apply` gives."""
+    """Yields None each time that the state machine yields, and finally the result of `apply`."""
     work: Steps[tuple[list[Result], Effects]] = apply_batch_in_steps(state, batch)
     while True:
         try:
@@ -60,7 +60,7 @@ def steps_of(state: State, batch: c.Batch) -> Iterator[tuple[list[Result], Effec
 
 
 @pytest.mark.parametrize("command", [UNLIKE, KEYED])
-def test_a_large_submission_lets_others_run(command: c.SubmitJobs) -> None:
+def test_a_large_submission_yields(command: c.SubmitJobs) -> None:
     stepped, plain = State(), State()
     *turns, answer = steps_of(stepped, c.Batch(1, 1_000, [command]))
     assert len(turns) >= COUNT // CREATIONS_PER_YIELD - 1
@@ -84,7 +84,7 @@ SETS = [KeySet((JobKey("customer", value, 2),)) for value in VALUES]
         (None, c.SubmitLinked([LinkedGroup(SPEC, [b"{}"], locks=(value,)) for value in VALUES])),
     ],
 )
-def test_keys_and_locks_of_thousands_of_jobs_let_others_run(
+def test_keys_and_locks_of_thousands_of_jobs_are_applied_with_yields(
     before: c.Command | None, command: c.Command
 ) -> None:
     first = [] if before is None else [before]
@@ -99,7 +99,7 @@ def test_keys_and_locks_of_thousands_of_jobs_let_others_run(
     assert dump(stepped) == dump(plain)
 
 
-def test_thousands_of_jobs_that_expire_together_let_others_run() -> None:
+def test_expiring_thousands_of_jobs_yields() -> None:
     state = State()
     apply(state, c.Batch(1, 1_000, [ALIKE, UNLIKE]))
     *turns, answer = steps_of(state, c.Batch(1, 9_000, []))
@@ -108,7 +108,7 @@ def test_thousands_of_jobs_that_expire_together_let_others_run() -> None:
     assert len(answer[1].jobs_withdrawn) == len(state.tables.dead) == 2 * COUNT
 
 
-def test_thousands_of_jobs_that_are_cancelled_together_let_others_run() -> None:
+def test_cancelling_thousands_of_jobs_yields() -> None:
     for jobs in (ALIKE, UNLIKE):
         stepped, plain = State(), State()
         for state in (stepped, plain):
@@ -122,7 +122,7 @@ def test_thousands_of_jobs_that_are_cancelled_together_let_others_run() -> None:
         assert dump(stepped) == dump(plain)
 
 
-def test_thousands_of_ended_jobs_are_told_in_turns_and_in_parts() -> None:
+def test_thousands_of_finished_jobs_reach_listeners_in_parts_with_yields() -> None:
     state, listeners, count = State(), Listeners(), 2 * JOBS_PER_DELIVERY + 1
     listeners.add(print, ())
     listeners.add(repr, ("jobs_finished", "jobs_ready"), in_parts=True)
@@ -141,14 +141,14 @@ def test_thousands_of_ended_jobs_are_told_in_turns_and_in_parts() -> None:
     assert [job for _, part in others for job in part.jobs_withdrawn] == effects.jobs_withdrawn
 
 
-def test_thousands_of_timers_of_one_second_let_others_run() -> None:
-    """Each with a moment of its own, and all in one slot of the wheel before."""
+def test_firing_thousands_of_timers_within_one_second_yields() -> None:
+    """The timers have different due times, but start out in the same slot of the timer wheel."""
     state, count = State(), 2 * CASCADED_PER_YIELD
     apply(state, c.Batch(1, 1, []))
     each = [c.JobGroup(SPEC, [b"{}"], run_at_ms=70_000 + n % 1_000) for n in range(count)]
     apply(state, c.Batch(1, 1, [c.SubmitJobs(each)]))
     *turns, _ = steps_of(state, c.Batch(1, 69_999, []))
-    assert len(turns) == count // CASCADED_PER_YIELD  # they are only moved closer
+    assert len(turns) == count // CASCADED_PER_YIELD  # the timers only cascade; none fires
     *turns, answer = steps_of(state, c.Batch(1, 71_000, []))
     assert len(turns) >= count // TIMERS_PER_YIELD
     assert answer is not None
@@ -157,7 +157,7 @@ def test_thousands_of_timers_of_one_second_let_others_run() -> None:
     assert moments == sorted(moments)
 
 
-def test_thousands_of_schedules_that_are_due_together_let_others_run() -> None:
+def test_thousands_of_schedules_that_are_due_together_yield() -> None:
     state = State()
     schedules = [c.PutSchedule(f"s{n}", SPEC, b"", "* * * * *", 0, 60_000) for n in range(COUNT)]
     apply(state, c.Batch(1, 1_000, [*schedules]))
@@ -168,7 +168,7 @@ def test_thousands_of_schedules_that_are_due_together_let_others_run() -> None:
 
 
 @pytest.mark.parametrize("kind", [c.RetryJobs, c.PurgeDead])
-def test_thousands_of_dead_letters_that_leave_together_let_others_run(
+def test_retrying_or_purging_thousands_of_dead_letters_yields(
     kind: type[c.RetryJobs | c.PurgeDead],
 ) -> None:
     state = State()
@@ -186,8 +186,8 @@ WAITING = StepPlan("wait", SPEC, (b"",), wait=Wait(until_ms=61_000))
 
 
 @pytest.mark.parametrize("first", [StepPlan("job", SPEC, (b"1",)), WAITING])
-def test_thousands_of_workflows_that_go_on_together_let_others_run(first: StepPlan) -> None:
-    """Jobs whose time is up, and steps that wait for one moment."""
+def test_advancing_thousands_of_workflows_yields(first: StepPlan) -> None:
+    """The first steps are either jobs that time out or waits that end at the same time."""
     state = State()
     flow = SubmitWorkflow("flow", (first, FOLLOWING), timeout_ms=60_000)
     apply(state, c.Batch(1, 1_000, [c.RaiseLevel(HIGHEST_LEVEL), *[flow] * COUNT]))
@@ -197,7 +197,7 @@ def test_thousands_of_workflows_that_go_on_together_let_others_run(first: StepPl
     assert len(answer[1].jobs_ready) == COUNT
 
 
-def test_a_workflow_of_many_steps_and_items_lets_others_run() -> None:
+def test_a_workflow_of_many_steps_and_items_yields() -> None:
     state = State()
     items = b"[%b]" % b",".join([b"1"] * 100)
     steps = [StepPlan(f"s{n}", SPEC, (b"", b""), (ITEM,), items=items) for n in range(200)]
@@ -210,7 +210,7 @@ def test_a_workflow_of_many_steps_and_items_lets_others_run() -> None:
     assert len(state.tables.jobs) == len(steps) * 100
 
 
-def test_hundreds_of_commands_in_one_entry_let_others_run() -> None:
+def test_an_entry_with_hundreds_of_commands_yields() -> None:
     state = State()
     waiting = [AcquireLock("door", f"o{n}", 1_000, 60_000) for n in range(900)]
     apply(state, c.Batch(1, 1_000, [c.RaiseLevel(HIGHEST_LEVEL)]))
@@ -230,7 +230,7 @@ def test_a_new_leader_extends_thousands_of_locks_in_steps() -> None:
     assert {row.holders[0].expires_ms for row in held} == {91_000}
 
 
-def test_thousands_of_jobs_that_waited_for_one_let_others_run() -> None:
+def test_unblocking_thousands_of_dependents_yields() -> None:
     state = State()
     worker = c.RegisterWorker(WorkerSpec("host", 4, ("*",), ()))
     later = [LinkedGroup(SPEC, [b"{}"], depends_on=(Dependency(1),)) for _ in range(COUNT)]
@@ -243,7 +243,7 @@ def test_thousands_of_jobs_that_waited_for_one_let_others_run() -> None:
     assert len(answer[1].jobs_ready) == COUNT
 
 
-def test_thousands_of_locks_that_are_given_back_together_let_others_run() -> None:
+def test_releasing_thousands_of_locks_yields() -> None:
     state = State()
     worker = c.RegisterWorker(WorkerSpec("host", COUNT, ("*",), ()))
     two = [LinkedGroup(SPEC, [b"{}"] * 2, locks=(value,)) for value in VALUES]
@@ -251,13 +251,13 @@ def test_thousands_of_locks_that_are_given_back_together_let_others_run() -> Non
     firsts = [job.id for job in state.tables.jobs.values() if job.state == lifecycle.READY]
     apply(state, c.Batch(1, 1_000, [c.AssignJobs(1, firsts)]))
     *turns, answer = steps_of(state, c.Batch(1, 1_000, [c.CompleteJobs(1, firsts, [1] * COUNT)]))
-    assert len(turns) >= 2 * COUNT // JOBS_PER_YIELD - 1  # to give them back, and to pass them on
+    assert len(turns) >= 2 * COUNT // JOBS_PER_YIELD - 1  # to release the locks and to grant them
     assert answer is not None
     assert len(answer[1].jobs_ready) == COUNT
 
 
 def decoded(data: bytes) -> tuple[int, c.Batch]:
-    """How often others may run, and the batch."""
+    """Returns the number of yields during decoding, and the batch."""
     work, turns = decode_in_steps(data), 0
     while True:
         try:

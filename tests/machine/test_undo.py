@@ -1,4 +1,4 @@
-"""What was done to many jobs is taken back: each is what it was, or is named."""
+"""Tests that undoing a bulk action restores each job, or reports the job as not restored."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def steps_of(state: State, job_id: int) -> list[bytes]:
 
 
 def due_ms(state: State, job: Job) -> int:
-    """0 where that is for the machine to say: it is due already, or waits for a lock or for what
-    its function awaits."""
+    """Returns the job's due time, or 0 if the state machine chooses it: the job is already due, is
+    blocked, or is a durable function that awaits something."""
     function = state.tables.functions.find(job.id)
     if function is not None and function.waits and function.away == job.attempt:
         return 0
@@ -50,7 +50,7 @@ def due_ms(state: State, job: Job) -> int:
 
 
 def facts(state: State) -> dict[int, Any]:
-    """All that users said of the jobs that wait."""
+    """Returns the user-visible properties of every job that is not running."""
     tables = state.tables
     return {
         job.id: (
@@ -78,8 +78,8 @@ def random_state(seed: int) -> State:
     return live([(0, [raised]), *((rng.randrange(4), [move]) for move in moves)])[0]
 
 
-def test_what_is_cancelled_and_undone_is_as_before() -> None:
-    """Whatever else there is. Few are left: steps of workflows that were undone, and the like."""
+def test_undoing_a_cancellation_restores_the_jobs() -> None:
+    """The states are random. A few jobs cannot be restored, such as steps of compensated sagas."""
     cancelled = kept = 0
     for seed in range(nightly.size(12, 30)):
         state = random_state(seed)
@@ -97,8 +97,8 @@ def test_what_is_cancelled_and_undone_is_as_before() -> None:
     assert kept > cancelled * 0.95 > 100
 
 
-def test_the_ends_that_are_undone_are_told_as_they_were(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As far as the history sums them up."""
+def test_undo_effects_describe_how_the_jobs_had_finished(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the fields that the history aggregates are compared."""
     told = list[Effects]()
     apply = machine_replicas.apply
 
@@ -141,7 +141,7 @@ def test_many_jobs_that_come_back_share_a_timer() -> None:
     undo_id = opened(state)
     tell(state, c.CancelJobs(ids[::-1], "", undo_id))
     assert undo_all(state, undo_id) == dict.fromkeys(ids, 0)
-    assert len(state.timers.wheel) == timers + 1  # that of the entry
+    assert len(state.timers.wheel) == timers + 1  # plus the timer of the undo entry
     tell(state, later_ms=60_000)
     assert {job.state for job in state.tables.jobs.values()} == {lifecycle.READY}
 
@@ -162,8 +162,8 @@ def test_jobs_that_came_back_have_not_ended(is_alone: bool) -> None:
     assert {name: views.totals(state)[name] for name in ended} == ended  # counters never fall
 
 
-def test_what_followed_is_cancelled_or_named() -> None:
-    """Two jobs with a callback each, of which one has begun, and one that waited for the first."""
+def test_undo_cancels_callbacks_and_reports_those_that_have_started() -> None:
+    """Two jobs have a callback each, and one callback has started. A third job depends on job 1."""
     state = begun()
     callback = Callback(JobSpec("alert"))
     tell(state, c.SubmitLinked([LinkedGroup(SPEC, [b"1", b"2"], on_failure=callback)]))
@@ -176,13 +176,13 @@ def test_what_followed_is_cancelled_or_named() -> None:
     assert codes == {1: 0, 2: 0, 3: 0, first: 0, second: Rejected.NOT_READY}
     assert sorted(state.tables.jobs) == [1, 2, 3, second]
     assert state.tables.dependents.open_dependencies(3) == (1,)
-    tell(state, c.CancelJobs([1]))  # and again it is followed
+    tell(state, c.CancelJobs([1]))  # the restored job triggers its callback again
     assert [job.spec_row.spec.name for job in state.tables.jobs.values()].count("alert") == 2
     assert tell(state, Undo(undo_id, 0)) == [Rejected.UNKNOWN]
 
 
-def test_a_job_that_ran_comes_back_when_its_attempt_has_ended() -> None:
-    """What follows that end belongs to the cancellation, too."""
+def test_a_running_job_is_restored_only_after_its_attempt_has_ended() -> None:
+    """The callback that the attempt's end triggers is part of the cancellation, and is undone."""
     state = begun()
     alert = Callback(JobSpec("alert"))
     tell(state, c.SubmitLinked([LinkedGroup(SPEC, [b"1"], on_failure=alert)]))
@@ -197,7 +197,7 @@ def test_a_job_that_ran_comes_back_when_its_attempt_has_ended() -> None:
     assert [*state.tables.jobs] == [1] and state.tables.jobs[1].state == lifecycle.READY
 
 
-def test_a_step_of_a_workflow_goes_on() -> None:
+def test_a_workflow_continues_after_its_cancelled_step_is_restored() -> None:
     state = begun()
     steps = (StepPlan("a", SPEC, (b"",)), StepPlan("b", SPEC, (b"",), after=(Edge(0),)))
     tell(state, SubmitWorkflow("w", steps))
@@ -210,8 +210,8 @@ def test_a_step_of_a_workflow_goes_on() -> None:
 
 
 @pytest.mark.parametrize("command", [c.PurgeDead, c.RetryJobs])
-def test_dead_letters_are_there_again(command: Any) -> None:
-    """But for one that somebody has replayed, or that has begun."""
+def test_undo_restores_dead_letters(command: Any) -> None:
+    """A retried dead letter that has already started is not restored."""
     state = begun()
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1", b"2"], unique_keys=["a", "b"])]))
     tell(state, c.AssignJobs(1, [1, 2]), c.FailJobs(1, [*FAILED]))
@@ -226,8 +226,8 @@ def test_dead_letters_are_there_again(command: Any) -> None:
         assert [*state.tables.dead.records()] == before
 
 
-def test_a_replay_is_undone_after_what_was_done_to_its_jobs_later() -> None:
-    """And not before: it waits for that. One that nobody brings back is over."""
+def test_a_replay_can_be_undone_only_after_later_actions_on_its_jobs() -> None:
+    """If a later cancellation cannot be undone, the replay cannot be undone either."""
     state = begun()
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1", b"2"])]))
     tell(state, c.AssignJobs(1, [1, 2]), c.FailJobs(1, [*FAILED]))
@@ -244,7 +244,7 @@ def test_a_replay_is_undone_after_what_was_done_to_its_jobs_later() -> None:
     assert undo_all(state, again) == dict.fromkeys((1, 2), Rejected.NOT_READY)
 
 
-def test_a_deleted_schedule_goes_on() -> None:
+def test_undo_restores_a_deleted_schedule() -> None:
     state = begun()
     tell(state, c.PutSchedule("s", SPEC, b"p", "", 0, 5_000, plan=Plan((Trigger("", 5_000),))))
     undo_id = opened(state)
@@ -255,12 +255,12 @@ def test_a_deleted_schedule_goes_on() -> None:
     assert (row.next_fire_ms, row.spec, row.version) == (5_000, SPEC, 2)
     undo_id = opened(state)
     tell(state, c.DeleteSchedule("s", 0, undo_id))
-    tell(state, later_ms=9_000)  # what was due meanwhile is due now
+    tell(state, later_ms=9_000)  # a run becomes due while the schedule is deleted
     undo_all(state, undo_id)
     assert [*state.due_schedules] == ["s"]
 
 
-def test_it_is_kept_for_an_hour_and_within_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_undo_log_is_limited_in_size_and_age(monkeypatch: pytest.MonkeyPatch) -> None:
     state, log = begun(), None
     monkeypatch.setattr("cluster.machine.undo.log.BYTES_MAX", 3_000)
     assert BYTES_MAX > 3_000

@@ -1,4 +1,4 @@
-"""What was part of a workflow or function is so again, and what its end had begun is withdrawn."""
+"""Tests that undo returns a job to its workflow or function, and withdraws its follow-up jobs."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def paid(state: State, *more: StepPlan) -> Workflow:
     return flow
 
 
-def test_a_workflow_that_was_to_be_undone_goes_on() -> None:
+def test_undo_resumes_a_workflow_whose_compensation_has_not_started() -> None:
     state = begun()
     flow = paid(state)
     undo_id, (job_id,) = cancelled(state)
@@ -66,8 +66,8 @@ def test_a_workflow_that_was_to_be_undone_goes_on() -> None:
     assert all(step.undo_id == 0 for step in flow.steps)
 
 
-def test_what_is_being_undone_stays_so_and_both_are_named() -> None:
-    """Also to who asks once more."""
+def test_a_started_compensation_continues_and_both_jobs_are_reported() -> None:
+    """The undo log keeps the reasons, so that a repeated request gets them too."""
     state = begun()
     flow = paid(state)
     undo_id, (job_id,) = cancelled(state)
@@ -80,8 +80,8 @@ def test_what_is_being_undone_stays_so_and_both_are_named() -> None:
     assert left.codes() == named
 
 
-def test_what_followed_and_was_cancelled_with_it_is_withdrawn_too() -> None:
-    """As `--queue default` does, which fits the refund that the first part of it had begun."""
+def test_a_compensation_cancelled_by_the_same_action_is_withdrawn() -> None:
+    """A cancellation by `--queue default` also matches the refund that its first part triggered."""
     state = begun()
     flow = paid(state)
     undo_id, (job_id,) = cancelled(state)
@@ -92,7 +92,7 @@ def test_what_followed_and_was_cancelled_with_it_is_withdrawn_too() -> None:
     assert names(state) == ["ship"] and flow.state == RUNNING
 
 
-def test_a_step_that_followed_the_end_waits_again() -> None:
+def test_a_step_triggered_by_the_cancellation_waits_again() -> None:
     alert = StepPlan("alert", JobSpec("alert"), (b"",), after=(Edge(1, "ended"),))
     for has_begun in (False, True):
         state = begun()
@@ -108,7 +108,7 @@ def test_a_step_that_followed_the_end_waits_again() -> None:
         assert names(state) == ["alert", "thank"] and flow.state == RUNNING
 
 
-def test_items_of_a_step_come_back_and_so_does_what_was_done() -> None:
+def test_undo_restores_the_cancelled_and_the_completed_items_of_a_step() -> None:
     state = begun()
     undo = Callback(JobSpec("unpack"), b'{"by":"ann",')
     each = StepPlan("pack", JobSpec("pack"), (b"", b""), (-1,), items=b"[1,2,3,4]", undo=undo)
@@ -124,8 +124,8 @@ def test_items_of_a_step_come_back_and_so_does_what_was_done() -> None:
     assert flow.state == lifecycle.COMPLETED and flow.steps[0].completed == 4
 
 
-def test_a_function_has_its_calls_behind_it_again() -> None:
-    """They are undone if it is cancelled once more."""
+def test_a_restored_function_keeps_its_completed_calls() -> None:
+    """The calls are compensated if the function is cancelled again."""
     state = begun()
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1"])]), c.AssignJobs(1, [1]))
     for number, name in enumerate((b"pay", b"pack"), 1):
@@ -150,7 +150,7 @@ def test_a_function_has_its_calls_behind_it_again() -> None:
 
 
 def calling() -> tuple[State, int]:
-    """A function has left to wait for its call, whose id this is."""
+    """Returns a state with a function that is suspended on a call, and the call's job id."""
     state = begun()
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1"])]), c.AssignJobs(1, [1]))
     call = Call(1, 1, 1, Wait(101, b"deliver"), [LinkedGroup(JobSpec("deliver"), [b""])])
@@ -158,8 +158,8 @@ def calling() -> tuple[State, int]:
     return state, max(state.tables.jobs)
 
 
-def test_a_call_stays_away_as_its_function_has_heard_of_its_end() -> None:
-    """It would deliver while the function takes back the booking."""
+def test_a_call_is_not_restored_once_its_function_has_seen_it_end() -> None:
+    """A restored call would deliver while the function compensates for the booking."""
     state, call = calling()
     undo_id = opened(state)
     tell(state, c.CancelJobs([call], "oops", undo_id))
@@ -187,8 +187,8 @@ def test_a_function_remembers_a_call_that_was_cancelled_before() -> None:
     assert [each.name for each in state.tables.functions.find(1).records] == [b"deliver"]
 
 
-def test_a_function_that_waited_for_others_asks_for_them_again_at_once() -> None:
-    """Its wait is gone, so nobody but the function itself could hear of what it waits for."""
+def test_a_restored_function_that_awaited_an_event_is_ready_at_once() -> None:
+    """The cancellation removed its wait, so the function must run to register the wait again."""
     state = begun()
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1"])]), c.AssignJobs(1, [1]))
     later_ms = state.now_ms + 86_400_000
@@ -200,7 +200,7 @@ def test_a_function_that_waited_for_others_asks_for_them_again_at_once() -> None
     assert state.tables.jobs[1].state == lifecycle.READY
 
 
-def test_a_function_that_sleeps_sleeps_on() -> None:
+def test_a_restored_function_keeps_sleeping() -> None:
     state = begun()
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1"])]), c.AssignJobs(1, [1]))
     later_ms = state.now_ms + 86_400_000

@@ -1,4 +1,4 @@
-"""How far the priority of a job goes on to those that it waits for."""
+"""Tests how far a job's priority propagates to the jobs that it depends on."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 
-def test_one_request_raises_the_nearest_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two jobs at the end of one chain: together they have the bound of one command."""
+def test_one_command_raises_only_the_nearest_dependencies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two jobs at the end of one chain share the limit on priority raises of their command."""
     monkeypatch.setattr(dependencies_and_callbacks, "PRIORITY_RAISES_MAX", 3)
     state = State()
 

@@ -1,4 +1,4 @@
-"""Views against the obvious way to compute them, and that they hand out nothing alive."""
+"""Tests that views match a naive computation, and that they do not alias mutable state."""
 
 from __future__ import annotations
 
@@ -146,9 +146,9 @@ def test_schedules_are_paged_by_id() -> None:
 
 
 @given(moves=st.lists(st.integers(-30, 30), max_size=40), seen=st.integers(0, 30))
-def test_kinds_that_come_and_go_during_a_search_are_found(moves: list[int], seen: int) -> None:
-    """Each job has a tag of its own; a negative number cancels one, another one lets the search go
-    on."""
+def test_specs_that_change_during_a_search_are_found(moves: list[int], seen: int) -> None:
+    """Each job has its own tag. A negative move cancels a job, a multiple of 3 advances the search,
+    and any other move submits a job."""
     state, wanted = State(), JobFilter(queue="default")
     for _ in range(seen):
         _submit(state)

@@ -1,4 +1,4 @@
-"""Edges that ask what a step returned, and workflows that may take so long."""
+"""Tests of workflow edges with conditions on a step's output, and of workflow timeouts."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ def test_one_and_true_are_two_conditions() -> None:
 
 
 @pytest.mark.parametrize("output", [b"1e400", b"[" * 100_000 + b"]" * 100_000])
-def test_what_no_decoder_reads_fulfils_nothing(output: bytes) -> None:
-    """JSON has numbers of any size. An error here would leave the workflow half way."""
+def test_an_undecodable_output_meets_no_condition(output: bytes) -> None:
+    """JSON allows numbers of any size. An exception here would leave the workflow half updated."""
     assert unmet_conditions([Condition("/a", "==", None)], output) == ["/a == null"]
 
 
 def branches(value: int) -> tuple[StepPlan, ...]:
-    """Of two ways one is gone, by what the first step returned."""
+    """Returns a workflow that takes one of two branches, depending on the first step's output."""
     big, small = Condition("", ">", value), Condition("", "<=", value)
     return (
         StepPlan("check", JobSpec("check", max_retries=0), (b"1",)),
@@ -74,7 +74,7 @@ def branches(value: int) -> tuple[StepPlan, ...]:
 
 
 @pytest.mark.parametrize("value", [0, 1])
-def test_a_condition_chooses_the_way_and_a_snapshot_knows_it(value: int) -> None:
+def test_a_condition_chooses_the_branch_and_survives_a_snapshot(value: int) -> None:
     state = raised()
     tell(state, SubmitWorkflow("flow", branches(value)))
     tell(state, c.AssignJobs(1, [2]), c.CompleteJobs(1, [2], [1], [b"1"]))  # it returns 1
@@ -97,7 +97,7 @@ REFERENCE = b'{"$stored":"s3://outputs/2-1-ab.json","bytes":6291456}'
 def test_a_condition_on_a_large_output_that_the_cluster_does_not_have_fails_its_step(
     is_whole: bool,
 ) -> None:
-    """Compared as null, `== null` and `!= 1` would hold, and `== 1` would skip its step."""
+    """If the output counted as null, `== null` and `!= 1` would hold, and `== 1` would skip."""
     texts, inputs = ((b'{"a":', b"}"), (0,)) if is_whole else ((b"1",), ())
     conditions = [
         Condition("/a/n", "==", None),
@@ -123,7 +123,7 @@ def test_a_condition_on_a_large_output_that_the_cluster_does_not_have_fails_its_
     name = steps[asked].id
     assert step.reason.startswith(f"nobody can tell whether step {name} returned /a/n == null: its")
     assert flow.steps[3].state == lifecycle.FAILED
-    # What stands beside the reference is there to be compared.
+    # Values next to the reference can still be compared.
     assert flow.steps[4].state == (lifecycle.COMPLETED if is_whole else lifecycle.FAILED)
     invariants.check(state)
 
@@ -133,7 +133,7 @@ def pass_time(state: State, ms: int) -> None:
 
 
 def late() -> tuple[State, Workflow]:
-    """Items that run and wait, an event that does not come, and what looks after that."""
+    """Starts a workflow with a timeout, a map step, a wait for an event, and clean-up steps."""
     state = raised()
     spec = JobSpec("each", max_retries=0)
     steps = (
@@ -147,7 +147,7 @@ def late() -> tuple[State, Workflow]:
     return state, state.tables.workflows.by_id[1]
 
 
-def test_what_is_not_over_in_time_fails_and_its_clean_up_runs() -> None:
+def test_a_timeout_fails_unfinished_steps_and_runs_the_clean_up() -> None:
     state, flow = late()
     tell(state, c.AssignJobs(1, [2]), c.CompleteJobs(1, [2], [1]))
     for _ in range(4):
@@ -162,7 +162,7 @@ def test_what_is_not_over_in_time_fails_and_its_clean_up_runs() -> None:
     invariants.check(state)
 
 
-def test_a_retry_has_all_the_time_again() -> None:
+def test_a_retry_restarts_the_timeout() -> None:
     state, flow = late()
     for _ in range(4):
         pass_time(state, 61_000)
@@ -179,7 +179,7 @@ def test_a_retry_has_all_the_time_again() -> None:
     invariants.check(state)
 
 
-def test_one_large_output_does_not_become_a_thousand() -> None:
+def test_copies_of_a_large_output_are_limited_in_total_size() -> None:
     state = raised()
     read = StepPlan("read", JobSpec("read"), (b"1",))
     takers = (StepPlan(f"s{n}", JobSpec("s"), (b"", b""), (0,), (Edge(0),)) for n in range(40))
@@ -193,7 +193,7 @@ def test_one_large_output_does_not_become_a_thousand() -> None:
     invariants.check(state)
 
 
-def test_a_step_that_failed_is_the_cause_and_not_what_it_did_not_return() -> None:
+def test_skipped_steps_name_the_failed_step_instead_of_the_condition() -> None:
     state = raised()
     tell(state, SubmitWorkflow("flow", branches(0)))
     run(state, {"check"}, random.Random(1))
@@ -202,9 +202,9 @@ def test_a_step_that_failed_is_the_cause_and_not_what_it_did_not_return() -> Non
 
 
 @pytest.mark.parametrize("kind", ["whole", "job", "items"])
-def test_what_outputs_add_up_to_is_nested_no_deeper_than_a_payload(kind: str) -> None:
-    """Decoders give up at a depth that depends on who calls them: each node would book another
-    end, and no client could read a list with such a job."""
+def test_combined_outputs_have_the_nesting_limit_of_a_payload(kind: str) -> None:
+    """Decoders fail at a depth that depends on the call stack. Without a limit, nodes could record
+    different outcomes, and no client could read a list that contains such a job."""
     is_whole, items = kind == "whole", b"[1]" if kind == "items" else b""
     around, count = (1, 200) if is_whole else (300, 1)
     texts, spec, deep = (b"[" * around, b"]" * around), JobSpec("s"), b"[" * 400 + b"]" * 400
@@ -222,7 +222,7 @@ def test_what_outputs_add_up_to_is_nested_no_deeper_than_a_payload(kind: str) ->
     assert failed.reason == "what it is given is nested too deeply: 500 levels are allowed"
 
 
-def test_a_dead_letter_that_is_retried_gives_its_workflow_the_whole_time_again() -> None:
+def test_retrying_a_dead_letter_restarts_the_timeout_of_its_workflow() -> None:
     state, flow = late()
     for _ in range(4):
         pass_time(state, 61_000)

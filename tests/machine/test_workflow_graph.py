@@ -1,5 +1,5 @@
-"""A step that ends is looked at with those that wait for it, and this leads to the same as to look
-at the whole workflow again."""
+"""Tests that evaluating only the successors of a finished step gives the same state as evaluating
+the whole workflow again."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def look_at_all(
 
 
 def plans_of(rng: random.Random) -> tuple[StepPlan, ...]:
-    """Some wait for a number of items, or for an event."""
+    """Returns random steps, some of which wait for a number of items or for an event."""
     plans = list(random_plans(rng))
     for place, plan in enumerate(plans):
         edges = tuple(
@@ -59,7 +59,7 @@ def plans_of(rng: random.Random) -> tuple[StepPlan, ...]:
 
 
 def move(state: State, rng: random.Random) -> list[c.Command]:
-    """Mostly a job ends."""
+    """Returns random commands, which usually end a job."""
     chance, dead = rng.random(), list(state.tables.dead)
     if chance < 0.12 and dead:
         return [c.RetryJobs([rng.choice(dead)])]
@@ -83,7 +83,7 @@ def move(state: State, rng: random.Random) -> list[c.Command]:
 
 
 @pytest.mark.parametrize("seed", nightly.first(50, range(150)))
-def test_a_step_that_ends_concerns_those_that_wait_for_it(
+def test_evaluating_only_successors_equals_evaluating_all_steps(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(seed)
@@ -100,7 +100,7 @@ def test_a_step_that_ends_concerns_those_that_wait_for_it(
     invariants.check(state)
 
 
-def test_a_long_chain_is_not_looked_through_at_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_step_of_a_long_chain_is_evaluated_once(monkeypatch: pytest.MonkeyPatch) -> None:
     looked_at: list[str] = []
 
     def judge(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
@@ -119,8 +119,8 @@ def test_a_long_chain_is_not_looked_through_at_each_step(monkeypatch: pytest.Mon
     assert looked_at == [plan.id for plan in chain[1:]]
 
 
-def test_what_waits_again_is_looked_at_when_the_level_is_raised() -> None:
-    """Two may start `last`: one that completed, and one that failed and lives again."""
+def test_steps_are_evaluated_again_when_the_level_is_raised() -> None:
+    """Either of two steps may start `last`: one has completed, the other failed and was retried."""
     state = State()
     tell(state, c.RaiseLevel(LEVEL_7 - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     one = [StepPlan(name, JobSpec(name, max_retries=0), (b"1",)) for name in ("a", "b", "c")]
@@ -129,7 +129,7 @@ def test_what_waits_again_is_looked_at_when_the_level_is_raised() -> None:
     tell(state, c.AssignJobs(1, [2, 3, 4]), c.FailJobs(1, [c.JobFailure(3, 1, "E", "m", 0)]))
     tell(state, c.AssignJobs(1, [5]), c.CompleteJobs(1, [2, 5], [1, 1]), c.RetryJobs([3]))
     (flow,) = state.tables.workflows.by_id.values()
-    flow.unjudged = False  # as a member has it that was restored by an older release
+    flow.unjudged = False  # as on a node that an older release restored from a snapshot
     tell(state, c.RaiseLevel(LEVEL_7), c.CompleteJobs(1, [4], [1]))
     assert [step.state for step in flow.steps] == [
         lifecycle.COMPLETED, lifecycle.RUNNING, lifecycle.COMPLETED, lifecycle.RUNNING,
@@ -137,8 +137,8 @@ def test_what_waits_again_is_looked_at_when_the_level_is_raised() -> None:
 
 
 @pytest.mark.parametrize("seed", nightly.first(20, range(60)))
-def test_a_member_that_was_restored_goes_on_as_the_others(seed: int) -> None:
-    """Also where time ends pauses and waits, and events are used up."""
+def test_a_node_restored_from_a_snapshot_does_not_diverge(seed: int) -> None:
+    """The histories include pauses and waits that time out, and events that are consumed."""
     rng = random.Random(seed)
     plans = [
         replace(plan, wait=replace(plan.wait, takes=rng.random() < 0.5)) if plan.wait else plan

@@ -1,4 +1,4 @@
-"""Items of a step wait in the list that they come from, and get the same jobs as ever."""
+"""Tests that a map step reads its items lazily, and creates the same jobs as at older levels."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def complete(state: State, ids: list[int], output: bytes | None = None) -> None:
 
 
 def written(values: list[object], rng: random.Random) -> bytes:
-    """A list as JSON, with white space where it may be."""
+    """Encodes a list as JSON, with random white space around the items and brackets."""
 
     def gap() -> bytes:
         return bytes(rng.choices(b" \n\t\r", k=rng.choice((0, 0, 1, 2))))
@@ -53,7 +53,7 @@ def written(values: list[object], rng: random.Random) -> bytes:
 
 
 def payloads(level: int, plan: StepPlan, output: bytes, restores_at: int) -> list[bytes]:
-    """What the jobs of a step are given, in the order in which they are created."""
+    """Returns the payloads of a step's jobs, in the order in which the jobs are created."""
     state = State()
     tell(state, c.RaiseLevel(level), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     tell(state, SubmitWorkflow("flow", (FIND, plan)))
@@ -115,10 +115,10 @@ def test_a_large_output_that_the_cluster_does_not_have_is_no_list(level: int, re
     invariants.check(state)
 
 
-def test_an_item_that_waits_takes_as_much_as_a_job_that_waits(
+def test_a_waiting_item_takes_about_as_much_space_as_a_waiting_job(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """In a snapshot, which has the columns as they lie in memory."""
+    """The size is measured in a snapshot, which stores the columns as they are in memory."""
     monkeypatch.setattr(items, "READ_AT_ONCE", 1_000)
     texts = [b'"%040d"' % n for n in range(50_000)]
     state = raised()
@@ -134,7 +134,7 @@ def test_an_item_that_waits_takes_as_much_as_a_job_that_waits(
     assert len(dump(state)) - empty <= 1.3 * plain
 
 
-def test_after_a_cancel_those_that_failed_run_first_then_the_rest_of_the_list() -> None:
+def test_a_retry_after_a_cancel_runs_failed_items_before_the_rest() -> None:
     state = raised()
     each = StepPlan(
         "each", JobSpec("each", max_retries=0), (b"", b""), (ITEM,), items=b"[1, 2, 3, 4, 5, 6]",
@@ -156,8 +156,8 @@ def test_after_a_cancel_those_that_failed_run_first_then_the_rest_of_the_list() 
     assert (flow.state, flow.steps[0].completed) == (lifecycle.COMPLETED, 6)
 
 
-def test_a_list_that_is_read_in_part_is_written_as_ever() -> None:
-    """Snapshots of a release are read by all later ones."""
+def test_the_stored_format_of_a_partly_read_list_is_stable() -> None:
+    """Every later release must be able to read this snapshot format."""
     state = raised()
     each = StepPlan(
         "each", JobSpec("each"), (b"<", b">"), (ITEM,), items=b"[1, 20, 3, 40, 5]", max_parallel=1
@@ -169,7 +169,7 @@ def test_a_list_that_is_read_in_part_is_written_as_ever() -> None:
 
 
 def test_items_outlive_the_output_that_they_come_from() -> None:
-    """A person brings back the failed job whose failure had led to the list."""
+    """An operator retries the failed job whose failure triggered the step that made the list."""
     state = raised()
     broken = StepPlan("broken", JobSpec("broken", max_retries=0), (b"1",))
     find = StepPlan("find", JobSpec("find"), (b"1",), (), (Edge(0, "failure"),))

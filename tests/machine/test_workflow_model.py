@@ -1,4 +1,4 @@
-"""Random graphs in which random jobs fail end as the model says, and undo what it says."""
+"""Tests that random DAGs with random failures end and compensate as the reference model says."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests import nightly
 
 
 def run(state: State, fails: set[str], rng: random.Random) -> list[tuple[str, str]]:
-    """Let jobs end in any order until none is left. Returns which have run, with their steps."""
+    """Ends all jobs in random order. Returns the task and step name of each job that ran."""
     order = []
     while live := list(state.tables.jobs):
         job_id = rng.choice(live)
@@ -49,7 +49,7 @@ def test_a_workflow_ends_as_its_definition_says(seed: int) -> None:
     assert {n: lifecycle.STATUS[s.state] for n, s in zip(names, flow.steps, strict=True)} == ends
     end = end_of(steps, ends)
     assert lifecycle.STATUS[flow.state] == ("failed" if end == "failed" else "completed")
-    # What failed undoes all that completed, each once, when all else is over; nothing else does.
+    # Only a failed workflow compensates. It undoes each completed job once, after all other jobs.
     undone = [step for name, step in order if name == "undo"]
     done = {
         plan.id: step.completed if plan.is_group else int(step.state == lifecycle.COMPLETED)
@@ -65,7 +65,7 @@ def test_a_workflow_ends_as_its_definition_says(seed: int) -> None:
     again = run(state, set(), rng)
     (flow,) = state.tables.workflows.by_id.values()
     assert flow.state == lifecycle.COMPLETED
-    if end == "failed" and not undone:  # nothing that completed runs twice but for what it followed
+    if end == "failed" and not undone:  # a retry does not repeat completed root steps
         first = {step for step, end in ends.items() if end == "completed"}
         roots = {plan.id for plan in graph if not plan.after}
         assert not {step for _, step in again} & first & roots

@@ -1,5 +1,5 @@
-"""Workflows that a cluster had before it reached level 9, on members that were restored in
-between and on others."""
+"""Tests that workflows from before feature level 9 behave alike on all nodes after the upgrade,
+including nodes that were restored from a snapshot."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def pass_time(state: State, ms: int) -> None:
     book(state, c.encode_batch(c.Batch(1, state.now_ms + ms, [], state.setbacks)))
 
 
-def test_they_go_on_by_the_new_rules_on_all_members() -> None:
+def test_old_workflows_continue_by_the_new_rules_on_all_nodes() -> None:
     state = State()
     tell(state, c.RaiseLevel(LEVEL_9 - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     tell(state, SubmitWorkflow("ended", (step("a"),), "order-7"))
@@ -60,12 +60,12 @@ def test_they_go_on_by_the_new_rules_on_all_members() -> None:
         invariants.check(member)
         for _ in range(3):
             pass_time(member, DAY_MS)
-        assert len(member.tables.uniques) == 1  # of the one that lives
+        assert len(member.tables.uniques) == 1  # the key of the running workflow
     one, other = members
     assert (one.digest, dump(one)) == (other.digest, dump(other))
 
 
-def test_their_keys_have_one_order_on_all_members() -> None:
+def test_keys_of_old_workflows_have_the_same_order_on_all_nodes() -> None:
     state = State()
     tell(state, c.RaiseLevel(LEVEL_9 - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     tell(state, SubmitWorkflow("live", (step("a"),), "order-7"))

@@ -1,4 +1,4 @@
-"""Workflows that are cancelled, tried again, undone and forgotten."""
+"""Tests of cancelling, retrying, compensating and pruning workflows."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def random_plans(rng: random.Random) -> tuple[StepPlan, ...]:
 
 
 def run(state: State, fails: set[str], rng: random.Random) -> None:
-    """Let jobs end in any order until none is left."""
+    """Ends jobs in random order until none is left."""
     while live := list(state.tables.jobs):
         job_id = rng.choice(live)
         tell(state, c.AssignJobs(1, [job_id]))
@@ -70,7 +70,7 @@ def run(state: State, fails: set[str], rng: random.Random) -> None:
             tell(state, c.CompleteJobs(1, [job_id], [job.attempt], [b"1"]))
 
 
-def test_thousands_of_items_are_a_few_blocks_at_a_time() -> None:
+def test_thousands_of_items_are_created_a_few_blocks_at_a_time() -> None:
     state = raised()
     items = b"[%b]" % b",".join(b"%d" % n for n in range(30_000))
     each = StepPlan("each", JobSpec("each"), (b"", b""), (ITEM,), items=items)
@@ -102,13 +102,13 @@ def test_a_cancelled_workflow_ends_its_jobs_and_may_go_on_later() -> None:
     assert (flow.state, flow.steps[0].completed, len(state.tables.jobs)) == (22, 1, 0)
     invariants.check(state)
     tell(state, RetryWorkflow(1))
-    assert not state.tables.jobs  # none of them begins beside the one that is being stopped
+    assert not state.tables.jobs  # no item starts while the old attempt is still stopping
     tell(state, c.ReleaseJobs(1, [3], [1]))
     run(state, set(), random.Random(1))
     assert (flow.state, flow.steps[0].completed) == (lifecycle.COMPLETED, 5)
 
 
-def test_a_failed_step_of_an_undone_workflow_does_not_live_again_alone() -> None:
+def test_a_failed_step_of_a_compensated_workflow_cannot_be_retried_alone() -> None:
     state = raised()
     undo = Callback(JobSpec("refund", max_retries=0))
     charge = StepPlan("charge", JobSpec("charge"), (b"1",), undo=undo)
@@ -129,7 +129,7 @@ def test_a_failed_step_of_an_undone_workflow_does_not_live_again_alone() -> None
 @pytest.mark.parametrize(
     ("others", "queue"), [("nobody", "pay"), ("there", "default"), ("away", "default")]
 )
-def test_an_undo_runs_beside_its_step_where_its_own_queue_is_not_served(
+def test_a_compensation_uses_the_queue_of_its_step_if_its_own_is_not_served(
     others: str, queue: str
 ) -> None:
     state = raised()
@@ -146,7 +146,7 @@ def test_an_undo_runs_beside_its_step_where_its_own_queue_is_not_served(
     ]
 
 
-def test_workflows_that_are_over_are_forgotten_at_last(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oldest_finished_workflows_are_pruned(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "KEPT_MAX", 2)
     state = raised()
     for name in "abc":
@@ -158,7 +158,7 @@ def test_workflows_that_are_over_are_forgotten_at_last(monkeypatch: pytest.Monke
     invariants.check(state)
 
 
-def test_a_retry_forgets_what_the_failed_jobs_needed() -> None:
+def test_a_retry_leaves_no_locks_or_limit_keys_of_failed_jobs_behind() -> None:
     state = raised()
     needs = Needs(("db",), KeySet((JobKey("customer", "c1"),)))
     spec = JobSpec("s", max_retries=0)

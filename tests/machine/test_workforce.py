@@ -1,4 +1,4 @@
-"""What workers offer together, as they come, change, drain and go."""
+"""Tests of the counts and indexes of workers as they register, change, drain and leave."""
 
 from __future__ import annotations
 

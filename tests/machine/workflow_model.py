@@ -1,7 +1,7 @@
-"""What must become of a workflow, given which jobs fail: read from its definition alone.
+"""A reference model that computes a workflow's outcome from its definition and its failing jobs.
 
-Steps are those of the API, so workflows inside of others are what users write, and not what the
-machine makes of them.
+Steps have the format of the API, so nested workflows appear as users write them, and not as the
+state machine represents them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cluster.settings import Settings
 from quorate.wire.workflows import WorkflowRequest
 
 Step = dict[str, Any]
-Ends = dict[str, str]  # completed, failed or skipped, by the step's whole name
+Ends = dict[str, str]  # completed, failed or skipped, by the step's full name
 
 FITS = {"success": ("completed",), "failure": ("failed",),
         "ended": ("completed", "failed", "skipped")}  # fmt: skip
@@ -38,7 +38,7 @@ def random_steps(rng: random.Random, depth: int = 0) -> list[Step]:
         else:
             step |= {"name": "work", "max_retries": 0}
             if rng.random() < 0.7:
-                step["payload"] = 1  # otherwise it is told how those in `after` ended
+                step["payload"] = 1  # otherwise the step receives the outcomes of `after`
             if kind < 0.4:
                 step |= {"each": list(range(rng.randint(0, 3))), "max_parallel": rng.randint(1, 3)}
             if rng.random() < 0.4:
@@ -53,7 +53,7 @@ def plans(steps: list[Step]) -> tuple[StepPlan, ...]:
 
 
 def ends_of(steps: list[Step], fails: set[str], prefix: str = "", begins: bool = True) -> Ends:
-    """How each step ends if the jobs of those in `fails` fail."""
+    """Returns how each step ends if the jobs of the steps in `fails` fail."""
     ends: Ends = {}
     for step in steps:
         name = prefix + step["id"]
@@ -74,7 +74,7 @@ def ends_of(steps: list[Step], fails: set[str], prefix: str = "", begins: bool =
 
 
 def end_of(steps: list[Step], ends: Ends, prefix: str = "") -> str:
-    """How a workflow ends whose steps ended so: it has failed if a failure was not handled."""
+    """Returns a workflow's outcome from those of its steps. An unhandled failure fails it."""
     own = [ends[prefix + step["id"]] for step in steps]
     if all(end == "skipped" for end in own):
         return "skipped"
@@ -83,7 +83,7 @@ def end_of(steps: list[Step], ends: Ends, prefix: str = "") -> str:
 
 
 def is_missed(steps: list[Step], ends: Ends, prefix: str, step_id: str) -> bool:
-    """Whether it cost something that this step did not complete."""
+    """Returns whether this step did not complete and no other step made up for that."""
     end = ends[prefix + step_id]
     if end == "completed":
         return False
@@ -103,5 +103,5 @@ def is_missed(steps: list[Step], ends: Ends, prefix: str, step_id: str) -> bool:
 
 
 def is_told(step: Step, edge: Step) -> bool:
-    """Whether it only hears of a failure, and does nothing in place of what failed."""
+    """Returns whether the step is only notified of a failure, and so is not a fallback."""
     return edge["on"] == "failure" and not {"payload", "workflow", "each"} & step.keys()

@@ -1,4 +1,4 @@
-"""Stages come and go one by one, and do not swing."""
+"""Tests that overload stages rise and fall one at a time, and do not oscillate."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cluster.policy.load_shedding import STAGE_ENTER_S, STAGE_EXIT_S, Overload
 
 
 def stages(overload: Overload, waits: list[float], start_s: float = 0.0) -> list[int]:
-    """One look each second."""
+    """Reports one wait time per second, and returns the stage after each report."""
     found = []
     for second, waited_s in enumerate(waits):
         overload.note(waited_s, start_s + second)
@@ -20,7 +20,7 @@ def test_a_burst_changes_nothing() -> None:
     assert set(stages(Overload(1.0), [9.0, 9.0, 0.0] * 20)) == {0}
 
 
-def test_stages_follow_each_other_both_ways() -> None:
+def test_stages_rise_and_fall_one_at_a_time() -> None:
     overload = Overload(1.0)
     found = stages(overload, [5.0] * 12)
     assert found == [0, 0, 0, 1, 1, 1, 2, 2, 2, 3, 3, 3]
@@ -28,13 +28,13 @@ def test_stages_follow_each_other_both_ways() -> None:
     assert stages(overload, [0.0] * 17, 12) == [3] * 4 + [2] * 5 + [1] * 5 + [0] * 3
 
 
-def test_between_the_marks_all_stays() -> None:
+def test_the_stage_is_stable_between_the_thresholds() -> None:
     overload = Overload(1.0)
     stages(overload, [1.5] * 5)
     assert set(stages(overload, [random.Random(1).uniform(0.6, 1.9) for _ in range(99)], 5)) == {1}
 
 
-def test_an_operator_decides() -> None:
+def test_an_operator_can_force_a_stage() -> None:
     overload = Overload(0.0)
     assert stages(overload, [99.0] * 9) == [0] * 9
     overload.forced = 2

@@ -1,4 +1,4 @@
-"""Retry pauses: the series, their caps, and how far chance may move them."""
+"""Tests of retry delays: the backoff strategies, their caps and their jitter."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Keys and their workers: even shares, and few that move."""
+"""Tests that the hash ring spreads keys evenly, and moves few keys when workers change."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def homes(ring: Ring) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_only_the_keys_of_a_worker_move_that_comes_or_goes(seed: int) -> None:
+def test_only_the_keys_of_a_joining_or_leaving_worker_move(seed: int) -> None:
     rng = random.Random(seed)
     workers = rng.sample(range(1, 1_000_000), rng.randint(3, 40))
     ring = ring_of(workers)
@@ -42,7 +42,7 @@ def test_only_the_keys_of_a_worker_move_that_comes_or_goes(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_nobody_has_many_more_keys_than_others(seed: int) -> None:
+def test_keys_are_spread_evenly(seed: int) -> None:
     rng = random.Random(seed)
     workers = rng.sample(range(1, 1_000_000), rng.randint(2, 20))
     counts = Counter(homes(ring_of(workers)).values())
@@ -51,6 +51,6 @@ def test_nobody_has_many_more_keys_than_others(seed: int) -> None:
     assert max(counts.values()) < 2 * fair
 
 
-def test_the_order_of_arrival_does_not_matter_and_nobody_is_at_home_in_an_empty_ring() -> None:
+def test_the_join_order_does_not_matter_and_an_empty_ring_has_no_workers() -> None:
     assert homes(ring_of([3, 1, 2])) == homes(ring_of([1, 2, 3]))
     assert Ring().nearest("c1") == []

@@ -1,4 +1,4 @@
-"""Which jobs may lose their worker, and for how long the others let those go ahead."""
+"""Tests which jobs prefer preemptible workers, and how long a job lets others overtake it."""
 
 from __future__ import annotations
 

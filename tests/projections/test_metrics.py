@@ -1,4 +1,4 @@
-"""What the node's histograms make of effects."""
+"""Tests of the histograms and gauges that a node derives from effects and from its state."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_waits_and_durations_come_from_what_was_assigned_and_what_ended() -> Non
         Finished(row(COMPLETED, 0, 100), 104),
         Finished(row(lifecycle.FAILED, 0, 100), 104),
         Finished(row(COMPLETED, 0, 100), 9_100),
-        Finished(row(CANCELLED, 0, 100), 104),  # was stopped: says nothing about the task
+        Finished(row(CANCELLED, 0, 100), 104),  # cancelled, so its duration is ignored
         Finished(row(lifecycle.FAILED, 0, 0), 104),  # never ran
     ]
     metrics.feed(effects)
@@ -54,7 +54,7 @@ def test_waits_and_durations_come_from_what_was_assigned_and_what_ended() -> Non
     assert (sum(durations.counts), durations.sum_ms) == (3, 9_008)
 
 
-def test_a_job_that_expires_while_it_waits_for_another_try_did_not_run_until_then() -> None:
+def test_a_job_that_expires_while_awaiting_a_retry_records_no_duration() -> None:
     metrics, effects = Metrics(State, dict), new_effects()
     job = row(lifecycle.FAILED, 0, 100)
     effects.jobs_withdrawn.append(job)
@@ -63,7 +63,7 @@ def test_a_job_that_expires_while_it_waits_for_another_try_did_not_run_until_the
     assert sum(metrics._duration.counts) == 0
 
 
-def test_a_node_that_starts_counts_what_is_new_and_not_what_it_applies_once_more() -> None:
+def test_a_starting_node_does_not_count_replayed_entries() -> None:
     state, effects = State(), new_effects()
     metrics = Metrics(lambda: state, dict, started_ms=1_000)
     effects.jobs_assigned += [row(lifecycle.RUNNING, 100, 103)]
@@ -72,8 +72,8 @@ def test_a_node_that_starts_counts_what_is_new_and_not_what_it_applies_once_more
     assert sum(metrics._wait.counts) == 1
 
 
-async def test_of_very_many_queues_the_largest_are_shown_and_the_rest_as_one() -> None:
-    """And the thread that writes them needs nothing that changes meanwhile."""
+async def test_only_the_largest_queues_are_shown_and_the_rest_are_summed() -> None:
+    """The thread that renders the metrics must also tolerate concurrent changes to the state."""
     state = State()
     for number in range(QUEUES_SHOWN_MAX + 500):
         kind = state.tables.intern_spec(JobSpec("send", f"customer{number}"))
@@ -90,7 +90,7 @@ async def test_of_very_many_queues_the_largest_are_shown_and_the_rest_as_one() -
     assert "jobs_pending_total 2500.0" in lines
 
 
-def test_a_gauge_with_a_plainer_name_has_both() -> None:
+def test_a_renamed_gauge_is_exported_under_both_names() -> None:
     metrics = Metrics(State, lambda: {"fast_lane_submissions": 3.0, "raft_term": 7.0})
     lines = metrics.render().decode().splitlines()
     for name, value in (

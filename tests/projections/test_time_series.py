@@ -1,4 +1,4 @@
-"""Counts over time: per step, without gaps where nothing happened, and learned from others."""
+"""Tests that time series count per step, fill idle steps and backfill from other nodes."""
 
 import pytest
 
@@ -7,11 +7,11 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.projections.time_series import MINUTES, STEPS, Point, Ring, TimeSeries
 
-T0 = 1_800_000_000_000  # begins a step and a minute
+T0 = 1_800_000_000_000  # the start of both a step and a minute
 
 
 class Replica:
-    """Tells of batches when it is told to."""
+    """A fake replica whose listeners the test calls through `applied` and `restored`."""
 
     def __init__(self):
         self.state = State()
@@ -56,7 +56,7 @@ def test_a_step_has_what_happened_in_it(replica, state, series):
     assert points[-3:] == [None, Point(submitted=5, completed=5), Point(submitted=7)]
 
 
-def test_silence_is_zero_and_keeps_what_waits(replica, state, series):
+def test_idle_steps_count_zero_and_keep_the_pending_jobs(replica, state, series):
     queue = state.tables.intern_spec(JobSpec("t", "mail")).queue
     apply(replica, T0)
     queue.ready = state.tables.jobs.in_blocks = 4
@@ -82,7 +82,7 @@ def test_memory_is_bounded(replica, state, series):
 
 
 @pytest.mark.parametrize("how", ["snapshot", "setback"])
-def test_a_break_forgets_what_it_cannot_know(replica, state, series, how):
+def test_a_snapshot_or_setback_leaves_a_gap(replica, state, series, how):
     apply(replica, T0)
     apply(replica, T0 + 10_000, submitted=1)
     if how == "snapshot":
@@ -94,9 +94,9 @@ def test_a_break_forgets_what_it_cannot_know(replica, state, series, how):
     assert points[-2:] == [None, Point()]
 
 
-def test_another_node_tells_what_is_missing_and_the_step_that_was_cut():
+def test_backfill_replaces_missing_steps_and_the_partial_first_step():
     ring = Ring(10_000, 6)
-    ring.add(100_000, Point(submitted=1))  # this node began amid step 10
+    ring.add(100_000, Point(submitted=1))  # this node started during step 10
     ring.add(110_000, Point(submitted=9))
     ring.backfill(11, [None, Point(submitted=8), Point(submitted=7), Point(submitted=99)])
     assert ring.read(11, 0, None) == [

@@ -62,7 +62,7 @@ def wait_for_notes(count: int) -> None:
 
 
 def settled(count: int = 0) -> list[Any]:
-    """The notes, once there are so many and the worker has run whatever else was sent."""
+    """Waits for `count` notes and for the worker to drain its queue, then returns the notes."""
     wait_for_notes(count)
     for _ in range(3):
         get(add.delay(0, 0))

@@ -1,4 +1,4 @@
-"""A project as Celery's users write it, for `test_celery_worker`."""
+"""A typical Celery project, for `test_celery_worker`."""
 
 from __future__ import annotations
 

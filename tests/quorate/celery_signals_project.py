@@ -207,7 +207,7 @@ if IS_QUORATE and os.environ.get("FORKS"):
 
 
 def main() -> None:
-    """Each step waits until the worker has shown its effect."""
+    """Runs the client. Each step waits until the worker has recorded its effect."""
     note.delay(Fraction(1, 3))
     wait_for("note")
     note.apply_async(["naive"], eta=datetime.now(UTC).replace(tzinfo=None) + timedelta(seconds=0.2))

@@ -1,4 +1,4 @@
-"""Fixtures: nodes for clients and workers to talk to, and workers that are always ended."""
+"""Fixtures that provide nodes for clients and workers, and workers that stop with their test."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture(autouse=True)
 def only_own_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tests count requests: clients follow the members only where that is looked at."""
+    """Delays member discovery, because its requests would disturb tests that count requests."""
     monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 1e6)
 
 
@@ -46,7 +46,7 @@ def site_database(site_file: str) -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def own_certificate(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
-    """As Postfix makes one when it is installed: nobody has signed it, and it names a host."""
+    """A server context with an untrusted certificate for another host, like Postfix's default."""
     pair = issue(make_authority(timedelta(1)), ["elsewhere:1"], [], timedelta(hours=1))
     file: Path = tmp_path_factory.mktemp("tls") / "own.pem"
     file.write_bytes(pair.certificate_pem() + pair.key_pem())
@@ -78,7 +78,7 @@ async def app(observed: ObservedNode) -> AsyncIterator[Scheduler]:
 
 @pytest.fixture
 async def start_worker(observed: ObservedNode) -> AsyncIterator[StartWorker]:
-    """Starts a worker and returns it registered; aborts it at the end of the test."""
+    """Starts a worker and returns it once it has registered. Aborts it at the end of the test."""
     started: list[tuple[Worker, asyncio.Task[None]]] = []
 
     async def start(app: Scheduler | None = None, **options: Any) -> Worker:
@@ -102,8 +102,8 @@ async def start_worker(observed: ObservedNode) -> AsyncIterator[StartWorker]:
 
 @pytest.fixture
 async def start_process(observed: ObservedNode, tmp_path: Path) -> AsyncIterator[StartProcess]:
-    """Starts `quorate worker` as a program, with the tasks of a source text, and returns it
-    registered; kills it at the end of the test."""
+    """Starts a `quorate worker` process for the tasks in `source`, and returns it once it has
+    registered. Kills it at the end of the test."""
     started: list[Process] = []
 
     async def start(source: str, *options: str, **popen: Any) -> Process:

@@ -1,4 +1,4 @@
-"""All that a node has left in a folder, for tests that look for what must not be there."""
+"""Reads everything that a node has written to a folder, for tests that search for leaked data."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SQLITE = b"SQLite format 3\0"
 
 
 def pieces(folder: Path) -> Iterator[tuple[str, bytes]]:
-    """Each file as it is, and besides what is packed or compressed in it, with a name for it."""
+    """Yields the name and bytes of each file, and of the tar members and zlib values in it."""
     for path in folder.rglob("*"):
         if path.is_file():
             yield from _unpacked(path.name, path.read_bytes())
@@ -32,12 +32,12 @@ def _unpacked(name: str, data: bytes) -> Iterator[tuple[str, bytes]]:
 
 def _inflated(name: str, data: bytes) -> Iterator[tuple[str, bytes]]:
     database = sqlite3.connect(":memory:")
-    # In memory there is no write-ahead log, which bytes 18 and 19 would ask for.
+    # Reset bytes 18 and 19, which select the write-ahead log. In-memory databases have none.
     database.deserialize(data[:18] + b"\1\1" + data[20:])
     tables = database.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
     for (table,) in tables:
         for row in database.execute(f'SELECT * FROM "{table}"'):
             for value in row:
-                if isinstance(value, bytes) and value[:1] == b"\x78":  # so zlib begins
+                if isinstance(value, bytes) and value[:1] == b"\x78":  # the zlib header
                     yield f"{name}: {table}", zlib.decompress(value)
     database.close()

@@ -1,7 +1,7 @@
-"""Writes what type checkers see of `SyncClient` and `SyncContext`, from their async twins:
+"""Generates the type stubs of `SyncClient` and `SyncContext` from their async counterparts:
 `quorate/clients/sync_types.pyi` and `quorate/application/durable/plain_calls.pyi`.
 
-python tests/quorate/make_sync_types.py        # after a change of what `Client` or `Context` offers
+python tests/quorate/make_sync_types.py        # after changing the API of `Client` or `Context`
 """
 
 from __future__ import annotations
@@ -32,8 +32,7 @@ HEAD = '''"""`Client` with blocking methods. Made by tests/quorate/make_sync_typ
 
 
 class Blocking(ast.NodeTransformer):
-    """Names of async things become those of blocking ones, and type variables what they stand
-    for."""
+    """Replaces async type names with their blocking counterparts, and binds type variables."""
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         self.replaced = {**REPLACED, **variables}
@@ -75,7 +74,7 @@ class Source:
         return self.home.get(name, self.module)
 
     def value(self, name: str, node: ast.ClassDef) -> str | None:
-        """What a class says of itself, by itself or as one of several."""
+        """Returns the source of a class attribute's value, also from a tuple assignment."""
         for item in node.body:
             if isinstance(item, ast.Assign):
                 names, value = ast.unparse(item.targets[0]).strip("()"), ast.unparse(item.value)
@@ -86,14 +85,14 @@ class Source:
 
 
 def source_of(name: str, seen: Source) -> tuple[Source, ast.ClassDef]:
-    """The class that a module knows by this name."""
+    """Returns the module and the definition of the class that `seen` knows by this name."""
     home = seen.place(name)
     source = seen if home == seen.module else Source(home)
     return source, source.classes[name]
 
 
 class Method:
-    """An async method as the blocking client has it, and the module whose names it uses."""
+    """The blocking signature of an async method, and the module that resolves its names."""
 
     def __init__(
         self, source: Source, node: ast.AsyncFunctionDef, variables: Mapping[str, str]
@@ -114,7 +113,7 @@ class Method:
         )
 
     def takes_fields_of(self, source: Source, request: ast.ClassDef) -> None:
-        """Those of a request take the place of *args and **kwargs."""
+        """Replaces *args and **kwargs with the fields of a request class."""
         fields = fields_of(source, request)
         is_named = any(word.arg == "kw_only" for word in request.keywords)
         given = [
@@ -132,7 +131,7 @@ class Method:
 
 
 def fields_of(source: Source, request: ast.ClassDef) -> list[ast.AnnAssign]:
-    """Also those of its base classes in the same module, which come first."""
+    """Returns the fields of a class, after those of its base classes in the same module."""
     bases = [
         source.classes[n] for base in request.bases if (n := ast.unparse(base)) in source.classes
     ]
@@ -142,8 +141,8 @@ def fields_of(source: Source, request: ast.ClassDef) -> list[ast.AnnAssign]:
 
 
 class Plain(ast.NodeTransformer):
-    """Types of fields without their limits, which the server judges; and `list` is not the method
-    of this name."""
+    """Strips `Annotated` constraints, which the server checks, and qualifies `list` and `set`,
+    which methods of the same name would shadow."""
 
     def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
         if ast.unparse(node.value) == "Annotated" and isinstance(node.slice, ast.Tuple):
@@ -157,8 +156,8 @@ class Plain(ast.NodeTransformer):
 def methods_of(
     source: Source, node: ast.ClassDef, variables: Mapping[str, str] = MappingProxyType({})
 ) -> dict[str, Method]:
-    """Also those of its base classes in this package. `variables`: what its type variables stand
-    for."""
+    """Returns the public async methods of a class, including inherited ones. `variables` maps its
+    type variables to types."""
     found: dict[str, Method] = {}
     for base in reversed(node.bases):
         if isinstance(base, ast.Subscript) and ast.unparse(base.value) not in NO_BASES:
@@ -172,8 +171,7 @@ def methods_of(
 
 
 def resources(client: ast.ClassDef) -> Iterator[tuple[str, str]]:
-    """The attributes of a client, with their classes: those that it declares, and those that it
-    has from the beginning."""
+    """Yields the name and class of each attribute that the client declares or constructs."""
     for part in ast.walk(client):
         if isinstance(part, ast.AnnAssign) and isinstance(part.target, ast.Name):
             yield part.target.id, ast.unparse(part.annotation)
@@ -186,7 +184,7 @@ def resources(client: ast.ClassDef) -> Iterator[tuple[str, str]]:
 
 
 def text() -> str:
-    """The whole file."""
+    """Returns the text of `sync_types.pyi`."""
     client = Source("quorate.clients.client")
     needed: dict[str, set[str]] = {"typing": {"Any"}}
     classes: list[str] = []
@@ -223,14 +221,14 @@ def text() -> str:
 
 
 def is_declared(item: ast.stmt) -> bool:
-    """Whether signatures may need it: an import, or a type variable."""
+    """Returns whether signatures may need this statement: an import or a type variable."""
     if isinstance(item, ast.If):
         item.body = [each for each in item.body if isinstance(each, ast.ImportFrom)]
     return isinstance(item, ast.Import | ast.ImportFrom | ast.If | ast.Assign)
 
 
 def plain_methods(item: ast.ClassDef, names: Mapping[str, str]) -> Iterator[ast.stmt]:
-    """Those that users call, without what stands behind overloads."""
+    """Yields blocking stubs of the public methods, without the implementations of overloads."""
     has_overloads = set[str]()
     for each in item.body:
         if not isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef) or each.name[0] == "_":
@@ -247,7 +245,7 @@ def plain_methods(item: ast.ClassDef, names: Mapping[str, str]) -> Iterator[ast.
 
 
 def plain_calls() -> str:
-    """What the calls of a context are in a plain function."""
+    """Returns the text of `plain_calls.pyi`: the context's calls in a synchronous function."""
     tree = ast.parse(CALLS.read_text(encoding="utf-8"))
     classes = [item for item in tree.body if isinstance(item, ast.ClassDef) and item.decorator_list]
     names = {item.name: f"Plain{item.name}" for item in classes}

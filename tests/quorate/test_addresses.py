@@ -1,4 +1,4 @@
-"""Which addresses a client uses, out of those that it was given and those that it was told."""
+"""Tests how a client chooses among its configured addresses and the members that it discovers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ A, B, C, D = (f"http://10.0.0.{n}:8000" for n in range(1, 5))
 
 
 def learned(configured: list[str], named: dict[str, str | None], teller: str = A) -> Addresses:
-    """After every named member has answered."""
+    """Returns the addresses after every named member has answered."""
     addresses = Addresses(configured)
     addresses.learn(named.items(), teller)
     for member_id, url in addresses.unproven(0.0):
@@ -23,7 +23,7 @@ def learned(configured: list[str], named: dict[str, str | None], teller: str = A
     return addresses
 
 
-def test_a_member_is_used_once_it_has_answered_and_forgotten_with_its_place() -> None:
+def test_a_member_is_used_once_it_has_answered_and_forgotten_when_it_leaves() -> None:
     addresses = Addresses([A, B])
     addresses.learn({"a": A, "b": B, "c": C}.items(), A)
     assert (addresses.nodes, addresses.unproven(0.0)) == ([A, B], [("c", C)])
@@ -37,7 +37,7 @@ def test_a_member_is_used_once_it_has_answered_and_forgotten_with_its_place() ->
     assert addresses.nodes == [A, B]
 
 
-def test_what_was_configured_stays_for_the_day_when_nobody_else_answers() -> None:
+def test_configured_addresses_remain_as_a_fallback() -> None:
     addresses = learned([A, B], {"c": C, "d": D})
     assert addresses.nodes == [A, B, C, D]
     addresses = learned([A, B], {"a": A, "c": C})
@@ -57,12 +57,12 @@ def test_an_answer_that_names_nobody_changes_nothing() -> None:
 @pytest.mark.parametrize(
     ("told", "teller"),
     [
-        ("http://127.0.0.1:8000", A),  # another machine here than there
+        ("http://127.0.0.1:8000", A),  # the client's loopback is not the node's
         ("http://localhost:8000", A),
         ("http://0.0.0.0:8000", A),
         ("http://[::1]:8000", A),
         ("http://169.254.169.254:80", A),
-        ("http://10.0.0.2:8000", "https://jobs.example.com"),  # past the proxy, and in the clear
+        ("http://10.0.0.2:8000", "https://jobs.example.com"),  # bypasses the proxy and TLS
         ("ftp://10.0.0.2:8000", A),
         ("http://user:word@10.0.0.2:8000", A),
         ("http://10.0.0.2:8000/v1/jobs?x=", A),
@@ -107,23 +107,23 @@ def test_a_load_balancer_is_used_as_long_as_it_answers() -> None:
     assert addresses.in_turn(100.0) == [balancer, A, B]
 
 
-def test_who_was_given_one_node_asks_that_while_it_answers() -> None:
+def test_a_client_with_one_configured_node_uses_it_while_it_answers() -> None:
     addresses = learned([A], {"a": A, "b": B})
     assert (addresses.may_follow(B, 0.0), addresses.any(0.0)) == (False, A)
     addresses.record_failure(A, 1.0, is_silent=True)
     assert addresses.in_turn(1.0) == [B, A]
 
 
-def test_who_was_given_members_follows_the_leader_to_new_ones() -> None:
+def test_a_client_with_several_configured_members_follows_the_leader_to_new_ones() -> None:
     addresses = learned([A, B], {"b": B, "c": C})
     assert addresses.may_follow(C, 0.0)
     assert not addresses.may_follow(D, 0.0)
-    assert not addresses.may_follow(A, 0.0)  # no member any more
+    assert not addresses.may_follow(A, 0.0)  # no longer a member
     addresses.record_failure(C, 1.0, is_silent=True)
     assert (addresses.may_follow(C, 10.0), addresses.may_follow(C, 11.0)) == (False, True)
 
 
-def test_in_trouble_every_node_has_its_turn() -> None:
+def test_failing_nodes_are_tried_in_turn() -> None:
     addresses = Addresses([A, B, C])
     asked = []
     for second in range(6):
@@ -133,7 +133,7 @@ def test_in_trouble_every_node_has_its_turn() -> None:
     assert asked == [A, B, C, A, B, C]
 
 
-async def test_who_asks_over_http_where_https_is_spoken_is_told(
+async def test_an_http_url_for_an_https_server_gets_a_clear_error(
     own_certificate: ssl.SSLContext,
 ) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

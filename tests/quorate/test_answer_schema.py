@@ -1,4 +1,4 @@
-"""What people answer is held to the type that a question expects."""
+"""Tests that answers to questions are validated against the schema of the expected type."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def schema(kind: Any) -> Any:
         (Refund, {"ok": True, "inner": [{"ok": True, "amount": "1.5"}]}, None, ""),
     ],
 )
-def test_a_misfit_is_told_with_its_place(
+def test_a_mismatch_is_reported_with_its_json_pointer(
     kind: Any, value: Any, place: str | None, text: str
 ) -> None:
     found = misfit(schema(kind), value)
@@ -77,7 +77,7 @@ def test_types_of_pydantic() -> None:
 
 
 @pytest.mark.parametrize("kind", [bytes, datetime, Annotated[str, Meta(pattern="^a")]])
-def test_what_nobody_could_check_is_not_asked(kind: Any) -> None:
+def test_types_that_cannot_be_validated_are_refused(kind: Any) -> None:
     with pytest.raises(TypeError):
         _schema_of(kind)
 
@@ -89,11 +89,11 @@ def test_what_nobody_could_check_is_not_asked(kind: Any) -> None:
         {"properties": {"a": 5}}, {"format": "email"}, {"type": 5}, 5, None,
     ],
 )  # fmt: skip
-def test_schemas_that_are_none(given: Any) -> None:
+def test_invalid_schemas_are_detected(given: Any) -> None:
     assert unknown_part(given)
 
 
-def test_what_would_take_for_ever_is_given_up() -> None:
+def test_validation_gives_up_on_an_endlessly_recursive_schema() -> None:
     for endless in ({"$ref": "#"}, {"anyOf": [{"$ref": "#"}, {"$ref": "#"}]}):
         assert unknown_part(endless) == ""
         assert "nested too deeply" in str(misfit(endless, 1))

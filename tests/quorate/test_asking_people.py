@@ -1,4 +1,4 @@
-"""Functions that ask people, against a real node."""
+"""Tests of `ctx.ask`, with which a durable function asks a person, against a real node."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
 
 
 async def opened(app: Scheduler, count: int = 1) -> list[QuestionView]:
-    """All questions, once there are so many."""
+    """Waits until `count` questions are open, and returns all open questions."""
     async with asyncio.timeout(20):
         while len(found := await app.client.questions.list()) < count:
-            pass  # each answer takes a moment
+            pass  # no sleep is needed, because each request takes some time
     return [*found]
 
 
@@ -87,7 +87,7 @@ async def test_a_function_goes_on_with_what_somebody_answers(app: Scheduler) -> 
     assert await questions.list() == []
 
 
-async def test_what_cannot_be_asked_is_said_and_not_tried_again(app: Scheduler) -> None:
+async def test_an_invalid_question_fails_the_job_with_an_explanation(app: Scheduler) -> None:
     @app.task(max_retries=3)
     async def ask(what: str, ctx: Context) -> None:
         returns: Any = {"bytes": bytes, "lock": asyncio.Lock}.get(what, bool)
@@ -126,7 +126,7 @@ async def test_people_answer_by_a_link_once(app: Scheduler) -> None:
         assert page == "https://jobs.example/answer"
         link = f"/v1/answers/{secret}"
         ask = app.client.transport.json
-        assert (await ask("GET", link))["note"] == "a & b"  # and nothing has changed
+        assert (await ask("GET", link))["note"] == "a & b"  # a GET does not answer the question
         with pytest.raises(NotFound, match="question is incomplete or wrong"):
             await ask("GET", link[:-1])
         assert [view.told > 1 for view in await opened(app)] == [True]
@@ -158,7 +158,7 @@ async def test_a_plain_function_asks_and_a_command_answers(
         assert await handle.result(30) == "5 or so"
 
 
-async def test_an_answer_brings_a_function_back_that_has_left(app: Scheduler) -> None:
+async def test_an_answer_resumes_a_suspended_function(app: Scheduler) -> None:
     @app.task()
     async def away(ctx: Context) -> list[Any]:
         answer = await ctx.ask("Come back?", bool, timeout="1h")
@@ -167,11 +167,11 @@ async def test_an_answer_brings_a_function_back_that_has_left(app: Scheduler) ->
     async with Worker(app):
         handle = await app.submit(
             "away", locks=["door"]
-        )  # which it gives back, so it leaves at once
+        )  # with a lock to release, the function is suspended at once
         (question,) = await opened(app)
         async with asyncio.timeout(20):
             while (await handle.job()).status == "running":
-                pass  # each answer takes a moment
+                pass  # no sleep is needed, because each request takes some time
         assert [view.id for view in await opened(app)] == [question.id]
         await app.client.questions.answer(question.id, True)
         assert await handle.result(30) == [True, 2]

@@ -1,4 +1,4 @@
-"""One call for many jobs: each has its own result, and no failure loses or doubles one."""
+"""Tests of batch tasks: each job gets its own result, and no failure loses or repeats a job."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def test_a_batch_is_larger_than_the_worker_has_slots(
     assert calls == [10, 10, 10]
 
 
-async def test_keys_keep_apart_and_the_latest_counts_for_all(app: Scheduler) -> None:
+async def test_batches_are_split_by_key_and_coalesced_to_the_latest_job(app: Scheduler) -> None:
     calls: list[list[dict[str, Any]]] = []
 
     @app.task(batch=Batch(size=4, wait=30, key="customer", coalesce="latest"))
@@ -68,7 +68,7 @@ async def test_keys_keep_apart_and_the_latest_counts_for_all(app: Scheduler) -> 
     assert sorted(calls, key=str) == [[changes[6]], [changes[7]]]
 
 
-async def test_one_of_them_may_fail(app: Scheduler) -> None:
+async def test_one_job_of_a_batch_may_fail_alone(app: Scheduler) -> None:
     @app.task(batch=Batch(size=3, wait=30), max_retries=0)
     async def halve(numbers: list[int]) -> list[Any]:
         return [ValueError(f"{n} is odd") if n % 2 else n // 2 for n in numbers]
@@ -100,20 +100,20 @@ async def test_a_lost_worker_loses_and_doubles_none(app: Scheduler) -> None:
         results.update(numbers)
 
     dying = asyncio.create_task((worker := Worker(app)).run())
-    jobs = await add.submit_many(range(13))  # two calls, and three jobs that wait for company
+    jobs = await add.submit_many(range(13))  # two full batches, and three jobs that wait for more
     await begun.wait()
     blocked = False
     worker.abort()
     await asyncio.wait((dying,))
     async with Worker(app) as second:
         await until(lambda: second.running == 3)
-        second.stop()  # whoever leaves waits for no others
+        second.stop()  # a stopping worker runs its partial batch at once
         for job in jobs:
             await job.result(60)
     assert results == Counter(range(13))
 
 
-async def test_who_is_cancelled_leaves_and_the_others_go_on(app: Scheduler) -> None:
+async def test_a_cancelled_job_leaves_its_pending_batch(app: Scheduler) -> None:
     @app.task(batch=Batch(size=2, wait=30))
     async def echo(numbers: list[int]) -> list[int]:
         return numbers
@@ -127,7 +127,7 @@ async def test_who_is_cancelled_leaves_and_the_others_go_on(app: Scheduler) -> N
         assert [await job.result(60) for job in jobs] == [2, 3]
 
 
-async def test_what_makes_no_batch_is_refused() -> None:
+async def test_invalid_batch_definitions_are_refused() -> None:
     app = Scheduler()
     for wrong in ({"size": 0}, {"coalesce": "first"}):
         with pytest.raises(TaskDefinitionError):
@@ -135,7 +135,7 @@ async def test_what_makes_no_batch_is_refused() -> None:
     with pytest.raises(TaskDefinitionError, match="longer than the batch's wait of 60 s"):
         app.task(batch=Batch(wait=60), timeout=30)
     with pytest.raises(TaskDefinitionError, match="longer than the batch's wait of 7200 s"):
-        app.task(batch=Batch(wait="2h"))  # the timeout of a job that names none is an hour
+        app.task(batch=Batch(wait="2h"))  # the default timeout is one hour
     with pytest.raises(TaskDefinitionError, match=r"write batch=Batch\(size=100\), not batch=50"):
         app.task(batch=50)  # type: ignore[call-overload]
 
@@ -153,7 +153,7 @@ async def test_what_makes_no_batch_is_refused() -> None:
         app.task(batch=Batch())(two)  # type: ignore[call-overload]
 
 
-async def test_who_is_cancelled_keeps_its_lock_until_the_call_has_ended(app: Scheduler) -> None:
+async def test_a_cancelled_job_keeps_its_lock_until_its_batch_has_ended(app: Scheduler) -> None:
     begun, gate = list[list[int]](), asyncio.Event()
 
     @app.task(batch=Batch(size=2, wait=30))
@@ -179,7 +179,7 @@ async def test_who_is_cancelled_keeps_its_lock_until_the_call_has_ended(app: Sch
     assert begun == [[1, 2]]
 
 
-def test_the_client_asks_only_for_what_a_job_may_say() -> None:
-    """It has a type of its own, as it tells what was left out from what equals the default."""
+def test_the_client_sends_only_job_fields_that_the_server_knows() -> None:
+    """The client has its own request type, to distinguish omitted fields from default values."""
     sent = set(JobRequest.__struct_fields__)
     assert sent <= set(jobs.JobRequest.__struct_fields__)

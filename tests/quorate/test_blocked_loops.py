@@ -1,4 +1,4 @@
-"""Blocking calls inside of an event loop are told once, with what to write instead."""
+"""Tests that a blocking call inside an event loop logs one warning with the async alternative."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quorate import Scheduler
 from quorate.clients import sync
 
 
-async def test_a_blocking_call_in_a_coroutine_is_told_once(
+async def test_a_blocking_call_in_a_coroutine_warns_once(
     app: Scheduler, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sync, "_warned", set())

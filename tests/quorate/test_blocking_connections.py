@@ -209,7 +209,7 @@ def test_an_interrupted_call_leaves_no_answer_to_the_next(
     assert server.connections == 2
 
 
-def test_a_header_cannot_bring_headers_of_its_own(server: Server) -> None:
+def test_header_injection_is_refused(server: Server) -> None:
     with client_of(server.url) as client, pytest.raises(ValueError, match="line break"):
         client.handle("1").send(1, idempotency_key="a\r\nB: c")
     assert server.heads == []

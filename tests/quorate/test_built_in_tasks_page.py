@@ -1,4 +1,4 @@
-"""The pages of the built-in tasks name what their payloads take."""
+"""Tests that the manual names every payload field of the built-in tasks."""
 
 from __future__ import annotations
 

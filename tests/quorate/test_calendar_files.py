@@ -1,4 +1,4 @@
-"""Holidays from ICS and CSV files, as mail programs, offices and spreadsheets write them."""
+"""Tests the import of holidays from the ICS and CSV files of mail programs and spreadsheets."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ END:VTIMEZONE
 
 
 def days(text: str | bytes, **wanted: object) -> dict[str, str]:
-    """In short: 12-25 for a day of 2026, which is this year."""
+    """Returns the label of each imported day. The current year is 2026, and is left out."""
     raw = text.encode() if isinstance(text, str) else text
     found = read_calendar(raw, Wanted(**wanted), 2026).days  # type: ignore[arg-type]
     return {f"{day}".removeprefix("2026-"): label for day, label in found.items()}
 
 
 def ics(*events: str, head: str = "") -> str:
-    """Each event by its lines. One with a RECURRENCE-ID belongs to the first."""
+    """Builds an ICS file from event bodies. An event with a RECURRENCE-ID modifies the first."""
     parts = (
         f"BEGIN:VEVENT\nUID:{0 if 'RECURRENCE-ID' in event else n}\n{event}\nEND:VEVENT\n"
         for n, event in enumerate(events)
@@ -69,10 +69,10 @@ BERLIN = "X-WR-TIMEZONE:Europe/Berlin\n"
             "",
             "12-01 12-05",
         ),
-        # Midnight in Berlin, said in UTC; the zone is the only one that the file names.
+        # Midnight in Berlin, written in UTC. Berlin's is the only time zone in the file.
         (["DTSTART:20261223T230000Z\nDTEND:20261224T230000Z"], WINDOWS_ZONE, "12-24"),
         (["DTSTART:20260630T220000Z\nDTEND:20260701T220000Z"], BERLIN, "07-01"),
-        # A meeting is no holiday, wherever it is.
+        # A meeting is not a holiday, in any time zone.
         ([f"{DAY}20261224", "DTSTART:20261231T120000Z\nDTEND:20261231T150000Z"], "", "12-24"),
         (
             [
@@ -100,7 +100,7 @@ def test_a_line_may_be_folded_inside_a_character(fold: bytes) -> None:
         days(broken.replace(b"X", label[:1] + fold + label[1:]))
 
 
-def test_a_mail_brings_its_calendar_and_a_later_one_calls_it_off() -> None:
+def test_a_calendar_is_read_from_a_mail_and_a_cancellation_removes_its_event() -> None:
     event = "SUMMARY:Betriebsferien f=C3=BCr\n  alle\nDTSTART;VALUE=3DDATE:20261224"
     head = "From: Ann <ann@example.org>\nMIME-Version: 1.0\n"
     kind = (
@@ -180,7 +180,7 @@ def test_only_some_events_are_holidays() -> None:
         (ics("SUMMARY:A\nDTSTART:20261224T100000\nDTEND:20261224T110000"), {}, "--part-days"),
     ],
 )
-def test_what_cannot_be_read_is_told_with_its_cure(
+def test_an_unreadable_file_is_refused_with_a_fix(
     text: str, wanted: dict[str, object], told: str
 ) -> None:
     with pytest.raises(CalendarRefused, match=told):

@@ -50,7 +50,7 @@ async def test_a_client_manages_calendars(url: str) -> None:
             await client.calendars.put("x", "2026-12-31")
 
 
-async def test_the_command_line_does_it_too(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_cli_manages_calendars(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     made = await typed(
         capsys, url, "calendars", "create", "c", "2026-12-25=Christmas", "2026-12-26"
     )

@@ -1,5 +1,5 @@
-"""Programs written for Celery run the same on Quorate's names: each is played with both, where
-Celery is installed, and has to show what is written here."""
+"""Tests that Celery programs behave the same on `quorate.celery`. Each program runs with both
+libraries, if Celery is installed, and must give the results that are written here."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Show = Callable[[Any], None]
 
 @pytest.fixture(params=["quorate.celery", "celery"])
 def lib(request: pytest.FixtureRequest) -> Iterator[SimpleNamespace]:
-    """The modules of one of the two, and an application that runs tasks where they are called."""
+    """The modules of one of the two libraries, and an eager application."""
     top = pytest.importorskip(request.param)
     parts = ("exceptions", "signals", "schedules", "result")
     modules = {part: importlib.import_module(f"{request.param}.{part}") for part in parts}
@@ -281,7 +281,7 @@ LINES: list[dict[str, Any]] = [
 
 @pytest.mark.parametrize("fields", LINES, ids=str)
 def test_a_crontab_means_the_same_times(fields: dict[str, Any]) -> None:
-    """From random moments on, the next time is that of Celery."""
+    """From random start times, the next run is the same as in Celery."""
     theirs = pytest.importorskip("celery.schedules")
     from quorate.celery.schedules import crontab, timing_of
 
@@ -338,8 +338,8 @@ def test_what_has_no_counterpart_is_refused_where_it_is_written() -> None:
     assert shared_task is not None
 
 
-def test_one_line_moves_a_project() -> None:
-    """In a process of its own, as nothing may have imported Celery before."""
+def test_one_import_redirects_celery_to_quorate() -> None:
+    """The program runs in its own process, because Celery must not have been imported yet."""
     program = """
 import quorate.celery.instead
 import celery.exceptions

@@ -37,7 +37,7 @@ def app(request: pytest.FixtureRequest) -> Iterator[Celery]:
     made = Celery("fixtures", task_default_queue=f"fixtures-{request.node.originalname}"[:60])
     yield made
     made.close()
-    Celery("default")  # so that later tests do not get this one's settings
+    Celery("default")  # so that later tests do not inherit these settings
 
 
 def mail_task(app: Celery, sent: list[str]) -> Any:

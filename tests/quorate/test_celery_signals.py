@@ -20,7 +20,7 @@ from quorate import SyncClient
 
 pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("forked")]
 PROJECT = "celery_signals_project"
-SECONDS = 90  # that nothing needs
+SECONDS = 90  # No wait needs this long.
 WORKERS = {
     "celery": ["celery", "-A", PROJECT, "worker", "--without-mingle", "--without-gossip"],
     "celery-line": ["quorate.celery", "-A", PROJECT, "worker"],

@@ -27,7 +27,7 @@ from quorate.contrib.celery.exceptions import (
 from quorate.contrib.celery.result import AsyncResult
 
 pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("forked")]
-SECONDS = 60  # that nothing needs
+SECONDS = 60  # No wait needs this long.
 
 
 def start(node: str, *flags: str) -> subprocess.Popen[bytes]:
@@ -41,8 +41,8 @@ def start(node: str, *flags: str) -> subprocess.Popen[bytes]:
 
 @pytest.fixture(scope="module", params=["prefork", "threads"])
 def pool(request: pytest.FixtureRequest, quorate_node: str) -> Iterator[str]:
-    """A worker for the queues of the project, until a signal ends it."""
-    project.app.set_current()  # other tests have made others
+    """Runs a worker for the project's queues with each pool, and stops it with SIGTERM."""
+    project.app.set_current()  # other tests have created other applications
     project.app.scheduler.use_nodes(quorate_node)
     worker = start(quorate_node, "-c", "2", "-Q", "celery,mail", "-P", request.param)
     yield request.param
@@ -87,14 +87,14 @@ def test_what_was_due_earlier_runs_at_once(pool: str) -> None:
         assert project.add.apply_async((2, 3), **due).get(SECONDS) == 5
 
 
-def test_what_does_not_end_well(pool: str) -> None:
+def test_timeouts_revocations_and_crashes_raise_the_errors_of_celery(pool: str) -> None:
     later = project.add.apply_async((1, 1), countdown=3600)
     with pytest.raises(TimeoutError):
         later.get(timeout=0.01)
     later.revoke()
     with pytest.raises(TaskRevokedError):
         later.get(SECONDS)
-    if pool == "prefork":  # in a thread it would end the worker
+    if pool == "prefork":  # with threads, the crash would end the worker
         crashed = project.crash.apply_async(link_error=project.regret.s())
         with pytest.raises(WorkerLostError):
             crashed.get(SECONDS)
@@ -105,7 +105,7 @@ def test_what_does_not_end_well(pool: str) -> None:
 def test_beat_is_a_schedule_of_the_cluster(pool: str) -> None:
     client, thread = project.app.scheduler.sync_parts()
     stored = None
-    while stored is None:  # the worker stores it beside its first tasks
+    while stored is None:  # the worker stores the schedule while it runs its first tasks
         project.add.delay(1, 1).get(SECONDS)
         with suppress(NotFound):
             stored = thread.run(client.schedules.get("project:every-night"))

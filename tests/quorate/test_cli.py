@@ -61,13 +61,13 @@ async def run(observed: ObservedNode | None, *argv: str, **env: str) -> Ended:
 
 
 async def typed(capsys: pytest.CaptureFixture[str], nodes: str | list[str], *argv: str) -> Ended:
-    """As `run`, without the process, which costs more than all that most commands do."""
+    """Like `run`, but in this process, because starting one takes longer than most commands."""
     where = ("--nodes", nodes if isinstance(nodes, str) else ",".join(nodes))
     code = await asyncio.to_thread(main, [*argv, *where])
     return Ended(code, *capsys.readouterr())
 
 
-async def test_submit_and_look(observed: ObservedNode, start_worker: StartWorker) -> None:
+async def test_submit_show_and_list(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker()
     ended = await run(
         observed, "submit", "simulate", "--payload", '{"execution_time_ms": 1}', "--wait"
@@ -156,7 +156,7 @@ async def test_an_application_that_cannot_be_loaded_is_one_line(
         (("jobs", "show", "1", "--nodes", "\udcff"), r"the argument '\udcff' is not UTF-8"),
     ],
 )
-def test_what_is_wrong_with_an_argument_is_said(
+def test_an_invalid_argument_is_explained(
     capsys: pytest.CaptureFixture[str], argv: tuple[str, ...], said: str
 ) -> None:
     assert main(argv) == 2
@@ -178,11 +178,11 @@ async def test_every_flag_has_a_variable(observed: ObservedNode) -> None:
     ] * 2
 
 
-async def test_reads_name_their_level(observed: ObservedNode) -> None:
+async def test_reads_send_their_consistency_level(observed: ObservedNode) -> None:
     await run(observed, "jobs", "list", "--consistency", "linearizable")
     await run(observed, "--consistency", "stale", "stats")
     await run(observed, "workers", "list", QUORATE_CONSISTENCY="leader")
-    await run(observed, "submit", "simulate", "--consistency", "stale")  # means nothing to a write
+    await run(observed, "submit", "simulate", "--consistency", "stale")  # a write ignores the flag
     assert [(each.path, each.consistency) for each in observed.requests] == [
         ("/v1/jobs", "linearizable"),
         ("/v1/stats", "stale"),
@@ -212,7 +212,7 @@ async def test_cluster_views(observed: ObservedNode, start_worker: StartWorker) 
 
 @pytest.fixture
 def at_risk(observed: ObservedNode, monkeypatch: pytest.MonkeyPatch) -> list[HistoryAtRisk]:
-    """Gives the node three peers. The list has what the next checks before a removal find."""
+    """Gives the node three peers. Checks before a removal pop their results from the list."""
     node, risks = observed.api.node, list[HistoryAtRisk]()
     for number in (1, 2, 3):
         node.log.add_peer(f"n:{number}")
@@ -311,7 +311,7 @@ async def test_the_feature_level_is_raised(
         ({"before": 2, "level": 3, "dry_run": False}, "raised from feature level 2 to 3"),
     ],
 )
-def test_an_upgrade_is_told_in_words(answer: dict[str, Any], sentence: str) -> None:
+def test_the_summary_of_an_upgrade(answer: dict[str, Any], sentence: str) -> None:
     assert sentence in commands._upgrade_summary(answer)
 
 
@@ -360,8 +360,8 @@ async def test_sigterm_finishes_hands_back_and_exits_zero(
     assert not stat.exists() or stat.read_text().rpartition(")")[2].split()[0] == "Z"
 
 
-async def test_signals_that_come_at_once_are_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As `timeout`, dumb-init or uv send them: no job is lost by that."""
+async def test_signals_in_quick_succession_count_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`timeout`, dumb-init and uv send several signals at once, which must not abort any job."""
     heard: asyncio.Queue[str] = asyncio.Queue()
     undo = listen(lambda: heard.put_nowait("first"), lambda: heard.put_nowait("next"))
     try:
@@ -386,7 +386,7 @@ async def test_a_second_signal_aborts_at_once(observed: ObservedNode, tmp_path: 
     (link,) = observed.streams
     process.send_signal(signal.SIGINT)
     await observed.until(lambda: ["drain"] in link.frames)
-    await asyncio.sleep(stop_signals.SAME_SECONDS)  # sooner it would be the same signal
+    await asyncio.sleep(stop_signals.SAME_SECONDS)  # an earlier signal would count as a duplicate
     process.send_signal(signal.SIGINT)
     _, err = await process.communicate()
     assert process.returncode == 130

@@ -1,4 +1,4 @@
-"""`quorate audit`: the trail in a file, for the cluster and for a tenant."""
+"""Tests that `quorate audit` exports and verifies the trail of the cluster and of a tenant."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from quorate.cli import main
 from quorate.testing import local_node
 
 
-async def test_a_trail_is_kept_in_a_file_and_checked_by_who_sees_all_of_it(
+async def test_a_trail_is_exported_to_a_file_and_verified_by_a_cluster_admin(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # `--key-file` is written into it, and the tests behind this one share the process.
+    # `--key-file` sets this variable, which must not leak into later tests.
     monkeypatch.setenv("QUORATE_KEY_FILE", "")
     async with local_node() as url:
 
@@ -46,7 +46,7 @@ async def test_a_trail_is_kept_in_a_file_and_checked_by_who_sees_all_of_it(
         code, told = await cli("admin", "verify", str(tmp_path / "admin.jsonl"))
         assert (code, told["faults"]) == (0, [])
         whole = (tmp_path / "admin.jsonl").read_text().splitlines(keepends=True)
-        for gone in range(len(whole)):  # the last ones are still in the cluster, and are read there
+        for gone in range(len(whole)):  # a missing last entry is read from the cluster
             (tmp_path / "less").write_text("".join(whole[:gone] + whole[gone + 1 :]))
             code, told = await cli("admin", "verify", str(tmp_path / "less"))
             missing = f"entries {gone + 1} to {gone + 1} are missing"

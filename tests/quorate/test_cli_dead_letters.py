@@ -1,4 +1,4 @@
-"""`quorate dlq`: the causes of failures, and mending a field in all jobs of one."""
+"""Tests that `quorate dlq` groups dead letters by cause, and replays a group with a fix."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from quorate.cli import main
 from quorate.testing import local_node
 
 
-async def test_a_cause_is_listed_and_its_jobs_are_mended(
+async def test_a_group_is_listed_and_replayed_with_a_merged_payload(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async with local_node() as url, Client([url]) as client:

@@ -1,5 +1,5 @@
-"""What commands print where stdout takes ASCII alone, as in many containers and cron jobs: their
-work is done by then, so they end well."""
+"""Tests that commands succeed when stdout accepts only ASCII, as in many containers and cron jobs.
+Their work is done before they print, so the output must not make them fail."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from quorate.cli import main
 
 
 class Terminal(io.TextIOWrapper):
-    """A person reads it."""
+    """An output stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
 async def run(monkeypatch: pytest.MonkeyPatch, kind: type[io.TextIOWrapper], *argv: str) -> str:
-    """What the command has written; it must end with 0."""
+    """Runs a command, checks that it exits with 0, and returns its output."""
     written = io.BytesIO()
     monkeypatch.setattr(sys, "stdout", kind(written, "ascii", write_through=True))
     assert await asyncio.to_thread(main, argv) == 0

@@ -41,7 +41,7 @@ async def test_more_jobs_than_fit_into_memory_are_submitted_in_slices(
     assert (job_count(observed), capsys.readouterr().out) == (7, "submitted 7 jobs: 1 .. 7\n")
 
 
-async def test_what_was_submitted_before_an_error_is_told(
+async def test_jobs_submitted_before_an_error_are_reported(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     batches: list[int] = []
@@ -62,7 +62,7 @@ async def test_what_was_submitted_before_an_error_is_told(
     assert printed.err == "quorate: 2 of 3 jobs were refused; job 1: full\n"
 
 
-async def test_a_wait_for_a_task_that_nobody_has_can_end(
+async def test_wait_timeout_ends_the_wait_for_a_task_without_a_worker(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str]
 ) -> None:
     waiting = ("submit", "simualte", "--wait", "--wait-timeout")
@@ -86,15 +86,15 @@ async def test_too_many_jobs_to_wait_for_are_refused(
 def test_each_command_is_found_in_its_file(
     command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Also behind an option that may stand before every command."""
-    if command != "node":  # which asks a server
+    """The command is also found after a global option."""
+    if command != "node":  # its help comes from the server program
         assert main(["--json", command, "--help"]) == 0
         assert f"usage: quorate {command} " in capsys.readouterr().out
 
 
 async def interrupted(module: str, call: str) -> tuple[bytes, bytes, int | None]:
-    """What a process leaves behind. A module that cannot be passed stands for the moment in which
-    Ctrl-C comes."""
+    """Runs `call` in a process that gets a Ctrl-C when it imports `module`. Returns stdout, stderr
+    and the exit code."""
     code = (
         "import sys, runpy, quorate.cli\n"
         "loaded = {m for m in sys.modules if m.startswith('quorate.')}\n"
@@ -116,14 +116,14 @@ async def test_an_interrupt_while_the_command_is_loaded_is_quiet() -> None:
     assert await interrupted("quorate.cli.command_line", call) == (b"", b"", 130)
 
 
-async def test_what_verifies_and_restores_ends_quietly() -> None:
+async def test_an_interrupt_while_the_backup_tool_is_loaded_is_quiet() -> None:
     run = "runpy.run_module('quorate.cli.processes.run_server_module', run_name='__main__')"
     call = f"sys.argv.append('cluster.backup'); {run}"
     assert await interrupted("cluster.backup.tar_format", call) == (b"", b"", 130)
 
 
-def test_who_waits_for_it_lets_it_clean_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A terminal interrupts both."""
+def test_ctrl_c_waits_for_the_subprocess(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A terminal sends Ctrl-C to both processes."""
     process = MagicMock()
     process.__enter__.return_value = process
     process.wait.side_effect = [KeyboardInterrupt, 130]

@@ -1,4 +1,4 @@
-"""Random expressions, zones and instants, near changes of the clock more often than not."""
+"""Generates random cron expressions, time zones and instants, mostly near clock changes."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def expression(rng: Random) -> str:
 
 
 def instant_s(rng: Random, name: str) -> int:
-    """Any time between 1971 and 2060; mostly within the day before the zone's next change."""
+    """Returns a time from 1971 to 2060, often within a day before the zone's next clock change."""
     at_s = rng.randrange(FIRST_S, LAST_S)
     change = next(changes(name, at_s, at_s + YEAR_S), None)
     if change is None or rng.random() < 0.4:
@@ -57,7 +57,7 @@ def instant_s(rng: Random, name: str) -> int:
 
 
 def changes(name: str, after_s: int, last_s: int) -> Iterator[Stretch]:
-    """The stretches that begin with a change within (after, last]."""
+    """Yields the stretches that begin with a change of the UTC offset in (after_s, last_s]."""
     for stretch in zone(name).stretches(after_s):
         if stretch.start_s > last_s:
             return

@@ -1,4 +1,4 @@
-"""What plans rest on, as text, and whom a difference concerns."""
+"""Tests of `InputVersions`: its text form, and which plans a version change affects."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_text_can_be_read_again() -> None:
         (f"{BASIS.text} fr:1", []),
     ],
 )
-def test_a_change_concerns_who_uses_what_changed(old: str, concerned: list[Plan]) -> None:
+def test_a_change_affects_only_the_plans_that_use_it(old: str, concerned: list[Plan]) -> None:
     change = VersionChange.between(InputVersions.read(old), BASIS)
     plans = (UTC_CRON, UTC_EVERY, ZONED, GERMAN)
     assert [plan for plan in plans if change.affects(plan)] == concerned

@@ -1,4 +1,4 @@
-"""What becomes of occurrences that nobody launched in time: bounded, in order, all told of."""
+"""Tests that catch-up of missed occurrences is bounded, ordered and accounts for each of them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def every(every_ms: int, **fields: Any) -> Plan:
 
 
 def decided(of: Plan, now_ms: int, due_ms: int = START_MS, **options: int) -> tuple[Decision, int]:
-    """The decision and in how many steps it was made."""
+    """Returns the decision, and how often the computation yielded."""
     work = decide(of, "s", (due_ms, due_ms), now_ms, {}, **options)
     steps = 0
     while True:
@@ -66,21 +66,21 @@ def test_skip_runs_only_what_is_on_time() -> None:
     assert decision.missed == [Missed("catchup_skip", START_MS, minutes(8)[0], 9)]
 
 
-def test_one_is_merged_into_a_run_on_time() -> None:
+def test_catchup_one_merges_missed_runs_into_a_run_on_time() -> None:
     decision, _ = decided(plan(), START_MS + 10 * MINUTE_MS)
     assert decision.launches == minutes(9, 10)
     assert decision.late == []
     assert decision.missed == [Missed("merged", START_MS, minutes(8)[0], 9)]
 
 
-def test_one_runs_the_newest_when_nothing_is_on_time() -> None:
+def test_catchup_one_runs_the_newest_when_nothing_is_on_time() -> None:
     decision, _ = decided(plan("*/10 * * * *"), START_MS + 25 * MINUTE_MS)
     assert (decision.launches, decision.late) == ([], minutes(20))
     assert decision.missed == [Missed("merged", START_MS, minutes(10)[0], 2)]
     assert decision.next is not None and decision.next.nominal_ms == minutes(30)[0]
 
 
-def test_all_runs_the_newest_and_records_the_rest() -> None:
+def test_catchup_all_runs_the_newest_and_records_the_rest() -> None:
     decision, _ = decided(plan(catchup="all", catchup_max=3), START_MS + 10 * MINUTE_MS)
     assert (decision.launches, decision.late) == (minutes(9, 10), minutes(6, 7, 8))
     assert decision.missed == [Missed("bound", START_MS, minutes(5)[0], 6)]
@@ -105,10 +105,10 @@ def test_a_month_of_minutes_runs_its_bound_and_records_the_rest() -> None:
     assert len(decision.late) == 99 + 1 and len(decision.launches) == 1
     assert decision.late == sorted(decision.late)
     assert counts(decision) == {"bound": 30 * 1440 + 1 - 101}
-    assert steps >= 30 * 1440  # others run in between
+    assert steps >= 30 * 1440  # it yields to the event loop in between
 
 
-def test_beyond_its_bound_a_count_says_that_it_is_one() -> None:
+def test_occurrences_beyond_the_counting_limit_are_marked_as_uncounted() -> None:
     now_ms = START_MS + 30 * DAY_MS + 90_000
     decision, steps = decided(plan(catchup="all", catchup_max=10), now_ms, counted_max=1_000)
     assert decision.late == [now_ms - 30_000 - n * MINUTE_MS for n in range(10, 0, -1)]
@@ -144,7 +144,7 @@ def test_dividing_an_interval_and_stepping_through_it_agree(
     assert few <= many
 
 
-def test_omitted_ones_are_recorded_once_they_have_passed() -> None:
+def test_omitted_occurrences_are_recorded_once_they_have_passed() -> None:
     dark = Span(START_MS + MINUTE_MS, START_MS + 3 * MINUTE_MS)
     of = plan(blackouts=(dark,))
     first, _ = decided(of, START_MS + 5)
@@ -154,7 +154,7 @@ def test_omitted_ones_are_recorded_once_they_have_passed() -> None:
     assert second.missed == [Missed("blackout", *minutes(1, 2), 2)]
 
 
-def test_a_plan_that_ends_with_omitted_ones_tells_them_at_its_end() -> None:
+def test_a_plan_that_ends_with_omitted_occurrences_records_them() -> None:
     dark = Span(START_MS + MINUTE_MS, START_MS + DAY_MS)
     decision, _ = decided(plan(blackouts=(dark,), end_ms=START_MS + HOUR_MS), START_MS + 5)
     assert decision.next is None

@@ -1,4 +1,4 @@
-"""What expressions mean and which are refused, in UTC: vectors worked out by hand."""
+"""Tests which cron expressions are valid and when they fire in UTC, against fixed test vectors."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def test_a_refusal_is_one_sentence_with_the_fix(expression: str, parts: list[str
     assert caught.value.field == "/schedule"
 
 
-def test_a_hash_spreads_schedules_and_stays() -> None:
+def test_a_hashed_field_spreads_schedules_and_is_stable() -> None:
     plan = cron("H H * * *")
     first = {ahead(plan, 0, 1, f"schedule {n}")[0] for n in range(200)}
     assert len(first) > 150
@@ -148,7 +148,7 @@ def test_a_hashed_day_exists_in_every_month() -> None:
     assert {parse("0 0 H * *", f"{n}").days.days[0] for n in range(500)} == set(range(1, 29))
 
 
-def test_the_stored_text_is_tidy() -> None:
+def test_white_space_in_an_expression_is_normalised() -> None:
     checked = check(cron("  */5\t*   * * MON\n"), "s", NOW_MS, NO_CALENDARS)
     assert checked.triggers[0].cron == "*/5 * * * MON"
 

@@ -1,4 +1,4 @@
-"""Gaps and repeated hours of real zones: every rule where the rules differ, worked out by hand."""
+"""Tests of each rule for daylight saving gaps and repeated hours, in real time zones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cluster.policy.timing import Occurrence
 @pytest.mark.parametrize(
     ("zone", "expression", "after", "expected"),
     [
-        # Fixed times in a gap: once, at its end.
+        # A fixed time in a gap runs once, at the end of the gap.
         (
             "America/New_York",
             "30 2 * * *",
@@ -78,7 +78,7 @@ from cluster.policy.timing import Occurrence
             "2011-12-01T00:00-10:00",
             ["2011-12-31T00:00:00+14:00", "2012-01-30T12:00:00+14:00"],
         ),
-        # Fixed times in a repeated hour: once, the first time.
+        # A fixed time in a repeated hour runs once, in the first pass.
         (
             "America/New_York",
             "30 1 * * *",
@@ -152,7 +152,7 @@ from cluster.policy.timing import Occurrence
                 "2025-04-07T01:00:00+10:30",
             ],
         ),
-        # Seconds: to the second, on both sides.
+        # Expressions with seconds are exact on both sides of the change.
         (
             "Europe/Berlin",
             "59 59 1 * * *",
@@ -171,7 +171,7 @@ from cluster.policy.timing import Occurrence
             "2027-03-28T00:00+01:00",
             ["2027-03-28T03:00:00+02:00", "2027-03-29T02:30:30+02:00"],
         ),
-        # A long step over two changes.
+        # The next run is beyond two clock changes.
         (
             "Europe/Berlin",
             "*/30 12 1 7 *",
@@ -186,7 +186,7 @@ from cluster.policy.timing import Occurrence
         ),
     ],
 )
-def test_the_rule_of_debian(zone: str, expression: str, after: str, expected: list[str]) -> None:
+def test_debian_cron_rules(zone: str, expression: str, after: str, expected: list[str]) -> None:
     assert shown(cron(expression, zone), after, len(expected)) == expected
 
 
@@ -256,7 +256,7 @@ def test_half_an_hour_is_shifted_by_half_an_hour() -> None:
     assert shown(plan, "2025-10-04T12:00+10:30", 1) == ["2025-10-05T02:45:00+11:00"]
 
 
-def test_odd_moments_carry_their_reason() -> None:
+def test_runs_in_gaps_and_repeated_hours_carry_a_note() -> None:
     (missing,) = steps(cron("30 2 * * *", "Europe/Berlin"), "2027-03-28T00:00+01:00", 1)
     assert isinstance(missing, Occurrence)
     assert [note.text for note in missing.notes] == [
@@ -272,7 +272,7 @@ def test_odd_moments_carry_their_reason() -> None:
     assert plain.notes == ()
 
 
-def test_an_answer_inside_the_second_pass_does_not_go_back() -> None:
+def test_a_search_from_the_second_pass_of_an_hour_does_not_repeat_the_run() -> None:
     plan = cron("30 1 * * *", "America/New_York")
     assert shown(plan, "2026-11-01T01:30:00-05:00", 1) == ["2026-11-02T01:30:00-05:00"]
     assert shown(plan, "2026-11-01T01:10:00-05:00", 1) == ["2026-11-02T01:30:00-05:00"]

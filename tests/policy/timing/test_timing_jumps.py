@@ -1,4 +1,4 @@
-"""Long stretches that do not run: jumped over, the same as stepped through, never an end."""
+"""Tests that the search jumps over long periods without runs, and finds what stepping finds."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_a_long_stretch_without_runs_takes_few_steps(plan: Plan, after: str, fir
     ],
 )
 def test_jumps_find_what_steps_find(timezone: str, fields: dict[str, Any]) -> None:
-    """Over both changes of the clocks, in March or April and in September or October."""
+    """The periods cover the clock changes in March or April and in September or October."""
     triggers = (Trigger(cron="*/7 * * * *"), Trigger(cron="30 1-3 * * *"))
     plan = Plan(triggers, timezone=timezone, **fields)
     calendars = {"work": frozenset(range(20_540, 20_544))}
@@ -121,7 +121,7 @@ def test_jumps_find_what_steps_find(timezone: str, fields: dict[str, Any]) -> No
         assert list(islice(runs, len(stepped))) == stepped
 
 
-def test_that_nothing_is_left_for_decades_is_seen_in_few_steps() -> None:
+def test_decades_without_a_run_are_searched_in_few_steps() -> None:
     triggers = tuple(Trigger(cron=f"{second} * * * * *") for second in range(20))
     plan = Plan(triggers, unless=(EVERY_SECOND,))
     found, steps = run(search(plan, "s", at("2026-05-04"), {}))
@@ -150,8 +150,8 @@ def test_a_step_before_a_long_blackout_is_small_with_jitter() -> None:
     assert next(steps).nominal_ms == DARK_MAY.from_ms
 
 
-def test_giving_up_is_not_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Instants at fractions of a second, taken out one by one: nobody can jump over them."""
+def test_giving_up_the_search_does_not_end_the_plan(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The search cannot jump over excluded instants at fractions of a second."""
     monkeypatch.setattr(
         import_module("cluster.policy.timing.occurrence_iterator"), "STEPS_MAX", 10_000
     )
@@ -164,7 +164,7 @@ def test_giving_up_is_not_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     assert refused.value.field == "/except"
 
 
-def test_what_is_taken_out_for_fifty_years_never_fires() -> None:
+def test_a_plan_that_is_excluded_for_fifty_years_never_fires() -> None:
     plan = Plan((Trigger(cron="0 12 * * *"),), unless=(Trigger(cron="* * * * *"),))
     found, steps = run(search(plan, "s", at("2026-01-01"), {}))
     assert found is None
@@ -178,7 +178,7 @@ def test_all_of_a_daily_blackout_is_refused() -> None:
 
 
 def test_what_comes_after_the_last_run_is_not_looked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Jitter may not pass the next run, which only matters as far as jitter reaches."""
+    """Jitter must not pass the next run, so the search looks only as far as the jitter reaches."""
     looked_at: list[int] = []
 
     def resume_ms(_plan: Plan, _moment: Any, hit: Any, _hash_id: str) -> int:

@@ -1,6 +1,5 @@
-"""The Open Cron Pattern Specification, 1.0 to 1.4, in what it adds to the cron of old: a year, the
-last weekday, both day fields at once. Days were worked out with a calendar.
-"""
+"""Tests of what the Open Cron Pattern Specification 1.0 to 1.4 adds to classic cron: a year, the
+last weekday, and matching both day fields. The expected days come from a calendar."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ from cluster.policy.timing.plan_in_english import explain
         ("0 0 0 L * * 2028-2029", "2028-12-31T00:00:00", "2029-01-31T00:00:00"),
         ("0 0 0 ? * MON#1 2027", "2026-11-21T00:00:00", "2027-01-04T00:00:00"),
         ("0 0 0 * * * *", "2026-11-21T00:00:00", "2026-11-22T00:00:00"),
-        ("0 0 1 1 * *", "2026-01-01T00:00:00", "2026-01-01T01:00:00"),  # six: seconds first
+        ("0 0 1 1 * *", "2026-01-01T00:00:00", "2026-01-01T01:00:00"),  # six fields: seconds first
         ("0 0 * * FRI#L", "2025-02-21T00:00:00", "2025-02-28T00:00:00"),
         ("0 0 * * 5#l", "2025-02-28T00:00:00", "2025-03-28T00:00:00"),
         ("0 0 * * 5-6#L", "2025-02-21T00:00:00", "2025-02-22T00:00:00"),
@@ -79,7 +78,7 @@ def test_an_expression_in_english(expression: str, sentence: str) -> None:
     assert sentence in explain(cron(expression))
 
 
-def test_what_older_releases_cannot_read_is_known() -> None:
+def test_syntax_that_older_releases_cannot_read_is_detected() -> None:
     new = ("0 0 0 * * * 2027", "0 0 0 * * * *", "0 0 * * fri#l", "0 0 1 * +MON")
     old = ("* * * * *", "0 * * * * *", "@daily", "0 0 L * 5L", "0 0 * * 5#2", "")
     assert all(map(is_recent, new))

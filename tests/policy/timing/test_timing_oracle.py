@@ -1,16 +1,16 @@
-"""Thousands of random schedules against cronsim, an independent engine with Debian's rules.
+"""Compares thousands of random schedules with cronsim, an independent engine with Debian's rules.
 
-What it does otherwise is left out by rule, never by example (`Case.told_apart`):
+Known differences are excluded by rule, never by example (`Case.told_apart`):
 
-* Six fields at fixed times: it follows real time with all six-field expressions, while here
+* Six fields at fixed times: cronsim follows real time for all six-field expressions, while here
   `0 30 2 * * *` is the same as `30 2 * * *`.
-* Jobs with a wildcard where clocks are not changed by whole hours, or not on the hour (Lord Howe;
-  St. John's until 2011): it drops runs (`0 */4 * * *` at 04:00 on 2025-04-06 in Lord Howe) or does
-  not end.
-* Jobs with a wildcard where midnight is missing: it adds a run at 01:00 to `* */8 * * *`, an hour
+* Wildcards where clocks are not changed by whole hours, or not on the hour (Lord Howe; St. John's
+  until 2011): cronsim drops runs (`0 */4 * * *` at 04:00 on 2025-04-06 in Lord Howe) or does not
+  terminate.
+* Wildcards where midnight is missing: cronsim adds a run at 01:00 to `* */8 * * *`, an hour
   that the expression does not name, or drops the hour of 01:00.
 
-An equal range with a step is another matter: `5-5/3` is `5/3` there and 5 here.
+A range with equal ends and a step also differs: `5-5/3` means `5/3` in cronsim and 5 here.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ DAY_S = 86_400
 
 
 class Case:
-    """One question to both engines."""
+    """One random input for both engines."""
 
     def __init__(self, rng: Random) -> None:
         self.expression = random_crons.expression(rng)
@@ -51,7 +51,7 @@ class Case:
             return []  # it never fires
 
     def theirs(self) -> list[int] | None:
-        """None: it refuses the expression."""
+        """Returns cronsim's run times, or None if it rejects the expression."""
         start = datetime.fromtimestamp(self.after_s, UTC).astimezone(zone(self.zone).info)
         try:
             return [int(at.timestamp()) for at in islice(CronSim(self.expression, start), STEPS)]
@@ -59,7 +59,7 @@ class Case:
             return None
 
     def told_apart(self, last_s: int) -> str:
-        """Which difference (see above) may show up to this instant; empty: none."""
+        """Names the known difference (see above) that may occur up to `last_s`, or returns ""."""
         wildcard = parse(self.expression, "s").wildcard
         for change in random_crons.changes(self.zone, self.after_s - DAY_S, last_s + DAY_S):
             first_s, end_s = change.start_s + change.before_s, change.start_s + change.offset_s

@@ -1,4 +1,4 @@
-"""Union and exclusion, holidays, windows, blackouts, bounds and jitter."""
+"""Tests of schedule plans: unions, exclusions, holidays, windows, blackouts, bounds and jitter."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def test_intervals_count_from_their_anchor() -> None:
     assert [b - a for a, b in itertools.pairwise(found)] == [90 * MINUTE_MS] * 3
 
 
-def test_times_end() -> None:
+def test_a_list_of_times_ends_after_the_last_one() -> None:
     plan = Plan((Trigger(at_ms=(5_000, 7_000)),))
     assert ahead(plan, 0, 9) == [5_000, 7_000]
     assert next_occurrence(plan, "s", 7_000, NO_CALENDARS) is None
 
 
-def test_triggers_are_united_and_coinciding_ones_are_one() -> None:
+def test_triggers_are_merged_and_coinciding_runs_fire_once() -> None:
     plan = Plan(
         (
             Trigger(cron="0 */2 * * *"),
@@ -53,7 +53,7 @@ def test_triggers_are_united_and_coinciding_ones_are_one() -> None:
     ]
 
 
-def test_exceptions_are_taken_out_and_told() -> None:
+def test_excluded_times_are_omitted_and_reported() -> None:
     plan = Plan(
         (Trigger(cron="0 * * * *"),),
         unless=(Trigger(cron="0 2-3 * * *"), Trigger(at_ms=(at("2026-05-01T05:00"),))),
@@ -159,7 +159,7 @@ def test_outside_its_windows_a_run_waits_or_is_skipped() -> None:
     ]
 
 
-def test_what_waits_for_an_opening_is_one_run_with_the_first_reason() -> None:
+def test_runs_deferred_to_a_window_merge_and_keep_the_first_reason() -> None:
     plan = cron("* * * * *", windows=(Window(NOON, NOON + 120, (0,)),))
     first, second, third = walked(plan, "2026-05-01T00:00", 3)
     assert isinstance(first, Occurrence)
@@ -221,7 +221,7 @@ def test_jitter_is_the_same_everywhere_and_keeps_the_order() -> None:
         assert next_occurrence(plan, "s", step.nominal_ms - 1, NO_CALENDARS) == step
 
 
-def test_jitter_is_told_as_people_say_it() -> None:
+def test_the_note_on_jitter_has_a_readable_duration() -> None:
     found = walked(cron("0 * * * *", jitter_ms=HOUR_MS), "2026-05-01T00:00", 50)
     texts = [note.text for step in found if isinstance(step, Occurrence) for note in step.notes]
     told = re.compile(r"([1-9]\d? min [1-5]?\d|[\d.]{1,5}) s later than planned, by its jitter")

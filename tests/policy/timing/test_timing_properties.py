@@ -1,4 +1,4 @@
-"""Whatever the plan: in order, never early, and the same from wherever one asks."""
+"""Tests that occurrences of random plans are ordered, never early and the same from any start."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_occurrences_come_in_order_and_the_same_from_anywhere(shard: int) -> Non
             after_ms = step.nominal_ms
 
 
-def test_a_schedule_with_an_id_of_its_own_shares_the_answer() -> None:
+def test_a_plain_cron_plan_does_not_depend_on_the_schedule_id() -> None:
     plan = Plan((Trigger(cron="*/5 * * * *"),))
     one = next_occurrence(plan, "one", 0, NO_CALENDARS)
     assert one is not None

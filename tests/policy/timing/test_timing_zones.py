@@ -1,4 +1,4 @@
-"""Zones: their changes to the second, from the package that is named in RELEASES."""
+"""Tests that time zones change at the exact second, and come from the tzdata named in RELEASES."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_an_unknown_zone_is_refused(name: str) -> None:
         ("Mars/Olympus", EXAMPLES),
     ],
 )
-def test_an_unknown_zone_is_not_taken_for_a_wrong_one(name: str, like: str) -> None:
+def test_an_unknown_zone_gets_no_misleading_suggestion(name: str, like: str) -> None:
     with pytest.raises(TimingError) as caught:
         zone(name)
     assert str(caught.value).endswith(f" like {like}")

@@ -1,4 +1,4 @@
-"""Plans and instants in few words."""
+"""Shorthands that build plans and instants for the timing tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NO_CALENDARS: Mapping[str, frozenset[int]] = {}
 
 
 def at(text: str) -> int:
-    """The instant of an ISO text, UTC unless it says otherwise."""
+    """Converts an ISO timestamp to milliseconds. The default time zone is UTC."""
     moment = datetime.fromisoformat(text)
     moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
     return round(moment.timestamp() * 1000)
@@ -51,7 +51,7 @@ def shown(
     count: int,
     calendars: Mapping[str, frozenset[int]] = NO_CALENDARS,
 ) -> list[str]:
-    """Local times without the zone; an omitted one starts with its reason."""
+    """Returns local times without the zone name. An omitted time is prefixed with its reason."""
     lines = []
     for step in steps(plan, after, count, calendars):
         text = local_text(step.nominal_ms, plan.timezone).split("[", 1)[0]
@@ -60,7 +60,7 @@ def shown(
 
 
 def ahead(plan: Plan, after_ms: int, count: int, schedule_id: str = "s") -> list[int]:
-    """The nominal instants that repeated questions give."""
+    """Returns the nominal times from repeated calls of `next_occurrence`."""
     found: list[int] = []
     while len(found) < count:
         step = next_occurrence(plan, schedule_id, after_ms, NO_CALENDARS)

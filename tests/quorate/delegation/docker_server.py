@@ -1,4 +1,4 @@
-"""A small engine that answers as Docker's API document says."""
+"""A fake Docker engine that responds as the Docker Engine API documentation specifies."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Container:
         return dict(each.split("=", 1) for each in self.asked["Env"])
 
     def write(self, text: str, at: float, *, stream: int = 1) -> None:
-        """A line, or with another end than a line break a part of one."""
+        """Appends a log frame. Text without a trailing newline is a partial line."""
         second, nanoseconds = divmod(round(at * 1e9), 10**9)
         time = f"2026-12-22T10:00:{second:02}.{nanoseconds:09}Z "
         body = time.encode() + text.encode()
@@ -41,9 +41,9 @@ class Container:
 
 
 class DockerServer:
-    """`images`: those that it has; `registry`: those that it can fetch."""
+    """A fake engine. `images` are present locally, and those in `registry` can be pulled."""
 
-    EPOCH = 1_797_933_600  # of the times above
+    EPOCH = 1_797_933_600  # The Unix time at which the timestamps of `Container.write` start.
 
     def __init__(self) -> None:
         self.images = {"python:3"}
@@ -56,7 +56,7 @@ class DockerServer:
         self.used_versions: set[str] = set()
         self.faults: dict[str, list[int]] = {}  # Statuses for the next requests, by path suffix.
         self.logins: list[Any] = []  # Of each pull.
-        self.lacking_init: asyncio.Barrier | None = None  # for so many requests at a time
+        self.lacking_init: asyncio.Barrier | None = None  # Fails creates with Init, together.
 
     @property
     def container(self) -> Container:
@@ -183,5 +183,5 @@ async def docker_at(socket: Path) -> AsyncIterator[DockerServer]:
         yield server
     finally:
         for container in server.containers.values():
-            container.end(137)  # who follows a log would hold up the end of a test that fails
+            container.end(137)  # an open log stream would delay the end of a failing test
         await runner.cleanup()

@@ -1,4 +1,4 @@
-"""An engine whose work is a list of lines, and whose programs say what `quorate.attached` says."""
+"""An in-memory engine. Tests write its output lines in the protocol of `quorate.attached`."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ class EngineInMemory:
         self.works: dict[str, Work] = {}
         self.started: list[str] = []
         self.stopped: list[str] = []
-        self.failing = 0  # so many calls get no answer
+        self.failing = 0  # The number of upcoming calls that fail.
         self.has_started = asyncio.Event()
 
     @property
     def work(self) -> Work:
-        """The only one that is there."""
+        """The only piece of work in the engine."""
         (work,) = self.works.values()
         return work
 

@@ -1,4 +1,4 @@
-"""Tasks that run elsewhere, where this module is found, too."""
+"""Tasks that run in a container, which imports this module too."""
 
 from __future__ import annotations
 

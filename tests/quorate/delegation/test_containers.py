@@ -1,4 +1,4 @@
-"""The task `container`, by a server that answers as Docker's API document says."""
+"""Tests of the built-in task `container`, against a fake Docker engine."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ async def tools() -> AsyncIterator[Tools]:
 
 
 async def begin(tools: Tools, stub: ContextStub | None = None, **payload: Any) -> Any:
-    """An attempt, as a task that can be awaited."""
+    """Starts an attempt and returns its asyncio task."""
     text = msgspec.json.encode({"image": "python:3", **payload})
     context = stub or ContextStub()
     return asyncio.ensure_future(BUILT_IN["container"](tools).start(text, lambda: context))
 
 
 async def started(docker: DockerServer, job: asyncio.Task[Any]) -> None:
-    """Raises what the job does if that ends before."""
+    """Waits until the container starts. Raises an exception if the job ends first."""
     waiting = asyncio.ensure_future(docker.has_started.wait())
     await asyncio.wait((job, waiting), return_when=asyncio.FIRST_COMPLETED)
     if not waiting.done():
@@ -87,13 +87,13 @@ async def test_a_container_runs_as_its_job_says(docker: DockerServer, tools: Too
     assert asked["Labels"]["quorate.job"] == "1"
 
 
-async def test_a_log_goes_on_where_it_was(docker: DockerServer, tools: Tools) -> None:
+async def test_the_next_attempt_resumes_the_log(docker: DockerServer, tools: Tools) -> None:
     stub = ContextStub()
     job = await begin(tools, stub)
     await started(docker, job)
     container = docker.container
     container.write("a\n", 20.000000001)
-    container.write("late\n", 19.9, stream=2)  # the streams do not wait for each other
+    container.write("late\n", 19.9, stream=2)  # stdout and stderr may arrive out of order
     container.write("half ", 20.5)
     await until(lambda: stub.lines)
     job.cancel()  # its worker has died
@@ -124,7 +124,7 @@ async def test_a_log_goes_on_where_it_was(docker: DockerServer, tools: Tools) ->
         ({"image": "a b"}, "is not an image name"),
     ],
 )
-async def test_what_cannot_work_is_told_once(
+async def test_a_permanent_error_is_reported_without_a_retry(
     docker: DockerServer, tools: Tools, payload: dict[str, Any], told: str
 ) -> None:
     with pytest.raises((NonRetryable, PayloadInvalid), match=told):

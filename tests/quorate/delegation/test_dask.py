@@ -1,4 +1,4 @@
-"""Programs at a real Dask cluster, on loopback."""
+"""Tests that run programs on a real Dask cluster on the loopback interface."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def shown(stub: ContextStub, count: int) -> list[str]:
     return lines
 
 
-async def test_a_program_is_followed_by_whoever_is_there(cluster: Any, tmp_path: Path) -> None:
+async def test_later_attempts_keep_following_the_same_program(cluster: Any, tmp_path: Path) -> None:
     path, stub, told = tmp_path / "go", ContextStub(), list[str]()
     code = HEAD + (
         "import os\n"
@@ -81,7 +81,7 @@ async def test_a_program_is_followed_by_whoever_is_there(cluster: Any, tmp_path:
     assert told == [f"line {n}" for n in range(6)]
 
 
-async def test_a_program_that_takes_a_while_is_not_taken_for_an_engine_that_is_away(
+async def test_a_slow_program_is_not_mistaken_for_an_unavailable_engine(
     cluster: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(base, "UNAVAILABLE_SECONDS", -1)
@@ -126,7 +126,7 @@ async def test_a_cancelled_job_ends_its_program(cluster: Any, tmp_path: Path) ->
     assert not [topic for topic in await client.get_events() if topic.startswith("quorate")]
 
 
-async def test_how_a_program_fails_is_told(cluster: Any) -> None:
+async def test_a_failure_reports_the_exit_code_and_output(cluster: Any) -> None:
     with pytest.raises(base.WorkFailed, match="exit code 3: why"):
         await attempt(cluster, ContextStub(), "print('why'); exit(3)")
 

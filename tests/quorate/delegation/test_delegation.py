@@ -1,4 +1,4 @@
-"""Work outside of the worker is begun once, and followed by whoever comes later."""
+"""Tests that work delegated to an engine starts once, and that later attempts reattach to it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def said_by(code: str, environment: Mapping[str, str]) -> tuple[list[str], int]:
-    """What a program writes that has nothing but the one file."""
+    """Runs a program without installed packages. Returns its output lines and exit code."""
     ended = subprocess.run(
         [sys.executable, "-I", "-S", "-c", f"import sys; sys.path.append('.')\n{code}"],
         env={**environment, "PATH": os.environ["PATH"]},
@@ -44,7 +44,7 @@ def said_by(code: str, environment: Mapping[str, str]) -> tuple[list[str], int]:
 
 
 async def attempt(engine: EngineInMemory, stub: Context, payload: Any = None) -> asyncio.Task[Any]:
-    """One that has come to the engine."""
+    """Starts an attempt, and returns its task once it has reached the engine or has ended."""
     engine.has_started.clear()
     task = asyncio.create_task(run(stub, engine, payload))
     waiting = asyncio.create_task(engine.has_started.wait())
@@ -54,19 +54,19 @@ async def attempt(engine: EngineInMemory, stub: Context, payload: Any = None) ->
 
 
 async def shown(stub: ContextStub, count: int) -> list[str]:
-    """Its log, once so many lines have arrived."""
+    """Waits until the job's log has `count` lines, and returns them."""
     while len(lines := "\n".join(stub.lines).splitlines()) < count:  # noqa: ASYNC110
         await asyncio.sleep(0)
     return lines
 
 
 async def removed(engine: EngineInMemory) -> None:
-    """The job does not wait for that."""
+    """Waits until the work is removed, which the job does not wait for."""
     while engine.works:  # noqa: ASYNC110
         await asyncio.sleep(0)
 
 
-async def test_a_program_says_what_its_job_shows() -> None:
+async def test_a_program_reports_its_progress_log_and_result_to_its_job() -> None:
     engine, stub = EngineInMemory(), ContextStub("17")
     task = await attempt(engine, stub, {"text": "ä" * 100_000})
     lines, code = said_by(
@@ -87,14 +87,14 @@ async def test_a_program_says_what_its_job_shows() -> None:
     await removed(engine)
 
 
-async def test_what_a_program_says_wrongly_is_told_and_does_no_harm() -> None:
+async def test_malformed_messages_from_a_program_are_logged_and_ignored() -> None:
     engine, stub = EngineInMemory(), ContextStub()
     task = await attempt(engine, stub)
     mark = engine.work.environment["QUORATE_MARK"]
     wrong = ['{"progress":7}', '{"progress":["half",null]}', '{"used":["a",-1]}', '{"result":NaN}',
              '{"failure":["","",[]]}', "[1]", "{", "[" * 100_000]  # fmt: skip
     engine.work.write(*[f"{mark}a-{n}.{text}" for n, text in enumerate(wrong)])
-    engine.work.write(f'{mark}a-99.{{"result":"\\ud800"}}')  # as in the name of a file
+    engine.work.write(f'{mark}a-99.{{"result":"\\ud800"}}')  # a lone surrogate, as in file names
     engine.work.end(0)
     assert await task == "\ud800"
     lines = "\n".join(stub.lines).splitlines()
@@ -102,13 +102,13 @@ async def test_what_a_program_says_wrongly_is_told_and_does_no_harm() -> None:
     assert "not understood: Expected `float | null`, got `str`" in lines[1]
 
 
-async def test_by_hand_a_program_tells_nobody() -> None:
+async def test_a_program_that_is_run_by_hand_prints_no_protocol_lines() -> None:
     code = "import attached\njob = attached.attach(payload=7)\njob.progress(1)\njob.result(2)\n"
     assert said_by(code + "print(job.payload, job.is_attached)", {}) == (["7 False"], 0)
     assert said_by(code + "job.fail('no')", {})[1] == 1
 
 
-async def test_who_follows_a_lost_worker_goes_on_with_the_same_work() -> None:
+async def test_the_attempt_after_a_lost_worker_continues_the_same_work() -> None:
     engine, stub, told = EngineInMemory(), ContextStub(), list[str]()
     for number in range(1, 6):
         task = await attempt(engine, stub)
@@ -146,7 +146,7 @@ async def test_a_retry_begins_anew_with_the_checkpoint_of_the_program() -> None:
 
     await removed(engine)
 
-    # Its worker died before it could tell, so the next attempt does.
+    # The worker died before it reported the failure, so the next attempt reports it.
     untold = ContextStub(attempt=2, after=stub)
     with pytest.raises(base.WorkFailed, match="no such page"):
         await run(untold, engine, None)
@@ -165,7 +165,7 @@ async def test_a_retry_begins_anew_with_the_checkpoint_of_the_program() -> None:
     assert len({*engine.started}) == 2
 
 
-async def test_a_stop_ends_the_work_unless_others_go_on_with_it() -> None:
+async def test_a_timeout_stops_the_work_but_a_worker_shutdown_does_not() -> None:
     engine, stub = EngineInMemory(), ContextStub()
     task = await attempt(engine, stub)
     stub.cancel("shutdown")
@@ -181,7 +181,7 @@ async def test_a_stop_ends_the_work_unless_others_go_on_with_it() -> None:
     assert not engine.works
 
 
-async def test_what_is_only_beginning_ends_with_its_job() -> None:
+async def test_work_that_is_still_starting_is_stopped_with_its_job() -> None:
     engine, stub, may_start = EngineInMemory(), ContextStub(), asyncio.Event()
     start = engine.start
 
@@ -200,7 +200,7 @@ async def test_what_is_only_beginning_ends_with_its_job() -> None:
     assert not engine.works
 
 
-async def test_an_engine_may_be_away_for_a_while() -> None:
+async def test_a_temporarily_unavailable_engine_is_tolerated() -> None:
     engine, stub = EngineInMemory(), ContextStub()
     engine.failing = 3
     task = await attempt(engine, stub)
@@ -258,7 +258,7 @@ async def test_a_secret_that_a_program_returns_is_not_kept(tmp_path: Path) -> No
             engine.work.end(0)
             return await task
 
-        await app.client.upgrade()  # or a slow machine asks before the node has done it
+        await app.client.upgrade()  # a slow node may not have upgraded itself yet
         await app.client.secrets.set("token", "what-nobody-may-read")
         async with Worker(app):
             job = await elsewhere.submit("secret://token")
@@ -276,7 +276,7 @@ async def test_a_large_result_is_stored_before_its_end_is_saved(tmp_path: Path) 
         async def elsewhere(ctx: Context) -> Any:
             task = await attempt(engine, ctx)
             mark = engine.work.environment["QUORATE_MARK"]
-            engine.work.write(f'{mark}a-1.{{"result":"{"x" * (5 << 20)}"}}')  # a step takes 4 MiB
+            engine.work.write(f'{mark}a-1.{{"result":"{"x" * (5 << 20)}"}}')  # steps hold 4 MiB
             engine.work.end(0)
             return await task
 

@@ -1,4 +1,4 @@
-"""Functions that run in an image: declared like others, and found there by their module."""
+"""Tests of tasks that run in a container image, where they are imported by their module name."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def docker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 async def played(docker: DockerServer, name: str, payload: bytes, stub: ContextStub) -> Any:
-    """Its output, after its program has run here."""
+    """Runs the container's command as a local process, and returns the job's output."""
     tools = Tools(1)
     tools.containers = RULES
     try:
@@ -77,7 +77,7 @@ async def test_a_function_runs_in_its_image(docker: DockerServer) -> None:
         ("breaks", b'"x"', Exception, "Expected `int`, got `str`"),
     ],
 )
-async def test_how_a_function_fails_comes_back(
+async def test_the_exception_of_a_function_reaches_the_worker(
     docker: DockerServer, name: str, payload: bytes, kind: type[Exception], told: str
 ) -> None:
     with pytest.raises(kind, match=told) as failed:
@@ -86,11 +86,11 @@ async def test_how_a_function_fails_comes_back(
         assert type(failed.value).__name__ == "ZeroDivisionError"
 
 
-async def test_a_test_runs_it_here() -> None:
+async def test_the_test_kit_runs_a_container_task_locally() -> None:
     assert (await run_task(remote_tasks.shrink, remote_tasks.Photo("a")))[:2] == ["a", 100]
 
 
-def test_only_workers_that_are_told_to_offer_it() -> None:
+def test_a_worker_without_container_rules_does_not_offer_the_task() -> None:
     assert "shrink" not in executors_for(remote_tasks.app.tasks.values(), Tools(1))
 
 
@@ -104,6 +104,6 @@ def test_only_workers_that_are_told_to_offer_it() -> None:
         ({"kind": "pod"}, "unknown kind 'pod'"),
     ],
 )
-def test_a_wrong_place_is_told_where_it_is_written(options: dict[str, Any], told: str) -> None:
+def test_a_bad_runs_in_is_refused_at_definition(options: dict[str, Any], told: str) -> None:
     with pytest.raises(TaskDefinitionError, match=told):
         Scheduler("http://127.0.0.1:1").task(**options)(lambda: None)

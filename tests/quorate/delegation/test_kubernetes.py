@@ -1,4 +1,4 @@
-"""Pods do jobs, whatever happens to them, to their API, and to who watches them."""
+"""Tests that jobs on Kubernetes survive failures of pods, of the API and of watching workers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ROLE = next(
     if each["kind"] == "Role"
 )
 RIGHTS = {(r, verb) for rule in ROLE["rules"] for r in rule["resources"] for verb in rule["verbs"]}
-# Writes a line whenever the file named in its payload has grown, and ends with it.
+# Prints a line for each byte that is added to the file in its payload, and ends after 40 lines.
 FOLLOWS = HEAD + (
     "told = 0\n"
     "while told < 40:\n"
@@ -82,7 +82,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
         await rig.api.close()
 
 
-async def test_a_pod_does_the_job_and_says_so(rig: Rig) -> None:
+async def test_a_pod_runs_the_job_and_reports_its_result(rig: Rig) -> None:
     stub = ContextStub("17")
     code = HEAD + "print('$(HOME)', job.id); job.progress(0.5); job.result(job.payload['n'] * 2)"
     assert await rig.run(stub, code, given={"n": 21, "text": "$(HOME)"}) == 42
@@ -91,8 +91,8 @@ async def test_a_pod_does_the_job_and_says_so(rig: Rig) -> None:
     await rig.until(lambda: not rig.server.jobs and not rig.server.pods)
 
 
-async def test_whoever_follows_goes_on_with_the_same_pod(rig: Rig, tmp_path: Path) -> None:
-    """Five watchers die, and the API forgets, refuses and changes its tokens meanwhile."""
+async def test_later_attempts_follow_the_same_pod(rig: Rig, tmp_path: Path) -> None:
+    """Five workers die, while the API compacts its history, fails requests and rotates tokens."""
     stub, told, path = ContextStub(), list[str](), tmp_path / "steps"
     path.write_text("")
     for number in range(1, 6):
@@ -147,7 +147,7 @@ async def test_a_cancelled_job_ends_its_pod(rig: Rig, tmp_path: Path) -> None:
         ),
     ],
 )
-async def test_it_is_told_why_a_pod_did_not_do_it(
+async def test_the_error_explains_why_a_pod_failed(
     rig: Rig, asked: dict[str, Any], said: str
 ) -> None:
     stub = ContextStub()
@@ -158,7 +158,7 @@ async def test_it_is_told_why_a_pod_did_not_do_it(
         assert str(waits_for).startswith("The pod cannot be scheduled: 0/1 nodes")
 
 
-async def test_a_silent_connection_is_made_anew(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_connection_is_reopened(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.contrib.engines.shared_http_client.SILENT_SECONDS", 0.05)
     code = "import time; print('one'); time.sleep(0.3); print('two')"
     assert (await rig.run(ContextStub(), code))["stdout"] == "one\ntwo\n"
@@ -192,7 +192,7 @@ async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
     assert [*rig.server.created.values()] == [2]
 
 
-async def test_names_of_what_is_there(rig: Rig) -> None:
+async def test_names_of_all_lists_the_running_job(rig: Rig) -> None:
     stub = ContextStub()
     task = asyncio.create_task(rig.run(stub, "import time; print(1); time.sleep(60)"))
     await rig.until(lambda: stub.lines)

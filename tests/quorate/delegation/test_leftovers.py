@@ -1,4 +1,4 @@
-"""Outside work whose job does not wait for it is ended; that of others is left alone."""
+"""Tests that orphaned work in an engine is removed, and that all other work is left alone."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ OTHERS = [LATEST, STRANGER, name_of(3), name_of(4), "postgres"]
 
 
 class Cluster:
-    """Job 1 has completed, job 2 is at its second run, job 4 is cancelled and still at its worker,
-    and there is no other."""
+    """A fake cluster with three jobs. Job 1 has completed, job 2 is in its second run, and job 4 is
+    cancelled but still stopping."""
 
     def __init__(self, *_: Any, **options: Any) -> None: ...
 

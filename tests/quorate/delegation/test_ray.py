@@ -1,4 +1,4 @@
-"""Programs at Ray. A real one is asked only where it is installed."""
+"""Tests of programs on Ray. The test with a real Ray cluster runs only if Ray is installed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorate.testing import ContextStub
 OURS = {"QUORATE_JOB_ID": "17", "QUORATE_PAYLOAD_0": '{"text":"$HOME ${PATH}"}'}
 
 
-def test_what_ray_would_replace_arrives_as_it_is() -> None:
+def test_dollar_signs_in_a_payload_are_protected_from_expansion() -> None:
     told = {"command": ["python", "a b.py"], "cpu": 1, "runtime_env": {"env_vars": {"A": "$B"}}}
     made = submission_of(msgspec.convert(told, RayPayload), "quorate-17", OURS)
     variables = made["runtime_env"]["env_vars"]
@@ -30,7 +30,7 @@ def test_what_ray_would_replace_arrives_as_it_is() -> None:
     assert (made["submission_id"], made["entrypoint_num_cpus"]) == ("quorate-17", 1)
 
 
-def test_more_than_ray_carries_is_refused() -> None:
+def test_an_environment_that_is_too_large_for_ray_is_refused() -> None:
     asked = RayPayload(command="true", env={"A": "x" * 100_000})
     with pytest.raises(base.EngineRefused, match="can receive at most 100000"):
         submission_of(asked, "quorate-17", OURS)
@@ -42,7 +42,7 @@ def test_a_variable_that_ray_would_change_is_refused() -> None:
 
 
 class RayServer:
-    """Its log socket closes normally in the middle of the result, as Ray's does after an error."""
+    """A fake Ray whose log socket closes normally in mid-result, as Ray's does after an error."""
 
     def __init__(self, log_errors: int) -> None:
         self.log_errors, self.submit_errors = log_errors, 2

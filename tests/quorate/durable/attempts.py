@@ -1,4 +1,4 @@
-"""Runs durable functions as a worker does, on a store in memory."""
+"""Runs durable functions as a worker does, against an in-memory step store."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quorate.worker.running_attempt import RunningAttempt
 
 
 class Ends(ReportQueue):
-    """What a worker would tell the cluster, by attempt."""
+    """Records the report that a worker would send to the cluster for each attempt."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,7 +39,7 @@ class Ends(ReportQueue):
 
 
 class Attempts:
-    """Of one job. `said`: how each of them ended; None: the function has left."""
+    """Runs the attempts of one job. `said` has their outcomes, with None for a suspension."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Attempts:
 
     @property
     def run(self) -> RunningAttempt:
-        """The attempt that runs."""
+        """The running attempt."""
         (run,) = self.runner.running.values()
         return run
 
@@ -84,8 +84,8 @@ class Attempts:
         self.runner.start([job])
 
     async def end(self) -> tuple[str, Any] | None:
-        """Of the attempt that runs: done with its result, failed, or
-        dead if no retry can help, with type and message."""
+        """Waits for the running attempt. Returns ("done", result), ("failed", error), ("dead",
+        error) if no retry can help, or None if the attempt reported nothing."""
         async with asyncio.timeout(20):
             await self.runner.wait_idle()
         told = self.outbox.told.get((1, len(self.said) + 1))
@@ -94,13 +94,13 @@ class Attempts:
         return self.said[-1]
 
     async def attempt(self) -> tuple[str, Any] | None:
-        """The next one, on the clock of the store."""
+        """Runs the next attempt, on the store's clock, and returns its outcome."""
         self.store.enter()
         self.begin()
         return await self.end()
 
     async def result(self, attempts_max: int = 1_000) -> Any:
-        """However often it leaves."""
+        """Resumes the function after each suspension until it completes, and returns its result."""
         for _ in range(attempts_max):
             if (said := await self.attempt()) is not None:
                 assert said[0] == "done", said

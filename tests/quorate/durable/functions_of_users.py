@@ -1,6 +1,6 @@
-"""Functions that do what users of asyncio do, each with what it returns in any case.
+"""Durable functions with common asyncio patterns, and the result that each must always return.
 
-They call `step` with a number that they get back, and append to nothing else.
+Their only side effect is to call `step`, which returns the number that it is given.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Declined(Exception):
 
 
 class Steps:
-    """Counts how often each was run."""
+    """A step function that counts its calls for each number."""
 
     def __init__(self) -> None:
         self.done: dict[int, int] = {}

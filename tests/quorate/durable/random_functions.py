@@ -24,7 +24,7 @@ from quorate import Context, NonRetryable, Scheduler, SyncContext, current
 
 Node = list[Any]
 RETRY: Any = {"max_retries": 50, "retry": {"strategy": "fixed", "base_seconds": 0.05}}
-KEEPING = ("wait_and_keep", "shield")  # The racer goes on when its time is up.
+KEEPING = ("wait_and_keep", "shield")  # The racer keeps running after its timeout.
 RACES = ("timeout", "wait_for", "wait", "first", "nested_timeouts", "group", *KEEPING)
 LEAVES = ("step", "step", "thread", "flaky", "fails", "slow", "sleep", "until", "value", "call")
 ANYWHERE = (*LEAVES, "patched")
@@ -43,7 +43,7 @@ class Generator:
         self._scale = scale
         self._count = 0
         self._is_guarded = False  # The whole program is inside a `try` with clean-up steps.
-        self.events = 0  # So many must be sent to the job.
+        self.events = 0  # The number of events that must be sent to the job.
 
     def program(self) -> list[Node]:
         self._is_guarded = self._rng.random() < 0.3
@@ -56,7 +56,7 @@ class Generator:
         return [["guarded", "all", nodes]] if self._is_guarded else nodes
 
     def _seconds(self, *, may_be_long: bool = False) -> float:
-        """Few different values, so that racers often end at the same moment."""
+        """Draws from few values, so that racers often end at the same time."""
         choices = (0.0, 0.01, 0.5, 0.5, 1.0, 1.0, 1.01, 2.0, *((5.0, 100.0) if may_be_long else ()))
         return self._rng.choice(choices) * self._scale
 
@@ -145,7 +145,7 @@ class Outside:
         return self.work_plainly(job, name, seconds)
 
     def slow_at_first(self, job: int, name: str, seconds: float) -> str:
-        """Its first try runs out of time, in a call that cannot be interrupted."""
+        """The first try times out, in a call that cannot be interrupted."""
         is_first = self.is_first_time(job, name)
         return self.work_plainly(job, name, 3 * limit_of(seconds) if is_first else 0)
 
@@ -501,7 +501,7 @@ class Judge:
 
     def _may_be_cut_off(self, name: str) -> bool:
         """A call in a race is cancelled with its job. If the caller's worker dies before the caller
-        has built on that, the next attempt may call again."""
+        has saved a later step, the next attempt may call again."""
         return bool(self._dead) and name in self._raced and name in self._calls
 
     def _is_done(self, name: str) -> bool:
@@ -513,7 +513,7 @@ class Judge:
         return name
 
     def _branch(self, *names: str, is_needed: bool = True) -> str:
-        """The one of these steps that has begun."""
+        """Returns which of these alternative steps has started. More than one is a fault."""
         taken = [name for name in names if name in self._by_name]
         if len(taken) > 1 or (is_needed and not taken):
             self.faults.append(f"of {names}, the function took {taken}")
@@ -562,7 +562,7 @@ class Judge:
                 self._check_order(name, arguments[0])
 
     def _check_order(self, name: str, block: list[Node]) -> None:
-        """No step of the `try` begins after the clean-up has."""
+        """Checks that no step of the `try` block starts after the clean-up has started."""
         inside, has_released = {node[1] for node in _all_nodes(block)}, False
         for entry in self._entries:
             has_released = has_released or entry.name == f"{name} release"

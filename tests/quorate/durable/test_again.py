@@ -1,4 +1,4 @@
-"""What functions have done is shown, also after their end, and can be done again from a step."""
+"""Tests that a function's steps are listed, even after it ends, and can be rerun from a step."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quorate.testing import local_node
 
 
 class Shop:
-    """An order that is planned, paid, booked by two others, and told."""
+    """An application whose `order` plans, awaits a payment, mails, and fails to book."""
 
     def __init__(self, url: str) -> None:
         self.app = Scheduler(url)
@@ -50,7 +50,7 @@ async def shop() -> AsyncIterator[tuple[Shop, Client, str]]:
 
 
 async def away(client: Client, job_id: str) -> None:
-    """Returns once its function waits without a worker."""
+    """Waits until the job's function is suspended."""
     async for event in client.jobs.events(job_id):
         if event.kind == "state" and (await client.jobs.get(job_id)).reason == "waiting":
             return
@@ -60,7 +60,7 @@ def named(steps: Any) -> list[tuple[Any, str]]:
     return [(step.name, step.status) for step in steps]
 
 
-async def test_a_function_that_waits_is_shown_and_goes_on_from_a_step(
+async def test_steps_are_listed_and_a_job_is_retried_or_cloned_from_a_step(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds=0.01))
@@ -118,10 +118,10 @@ async def test_a_function_that_waits_is_shown_and_goes_on_from_a_step(
         assert at.done[6:] == ["book"]
 
 
-async def test_many_are_retried_with_their_steps() -> None:
+async def test_bulk_retries_keep_completed_steps() -> None:
     async with shop() as (at, client, _):
         jobs = [(await client.submit("order", max_retries=0)).id for _ in range(2)]
-        await client.events.send("paid", 1)  # is kept for those that ask later
+        await client.events.send("paid", 1)  # kept for functions that wait for it later
         for job in jobs:
             assert (await client.jobs.get(job, wait=30)).status == "failed"
         at.is_broken, at.done = False, []
@@ -132,7 +132,7 @@ async def test_many_are_retried_with_their_steps() -> None:
         assert at.done == ["book", "book"]
 
 
-async def test_a_workflow_is_retried_with_what_its_functions_have_done() -> None:
+async def test_a_workflow_retry_keeps_the_completed_steps_of_its_functions() -> None:
     steps = [
         {"id": "one", "name": "order", "max_retries": 0},
         {"id": "each", "name": "order", "max_retries": 0, "each": [1, 2]},
@@ -141,7 +141,7 @@ async def test_a_workflow_is_retried_with_what_its_functions_have_done() -> None
     async with shop() as (at, client, _):
         asked = {"name": "orders", "steps": steps}
         flow = (await client.transport.json("POST", "/v1/workflows", asked))["id"]
-        await client.events.send("paid", 1)  # is kept for those that ask later
+        await client.events.send("paid", 1)  # kept for functions that wait for it later
         assert (await client.workflows.get(flow, wait=30)).status == "failed"
         assert sorted(at.done) == ["book"] * 3 + ["mail"] * 3 + ["plan"] * 3
         at.is_broken, at.done = False, []

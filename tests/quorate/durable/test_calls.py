@@ -1,4 +1,4 @@
-"""Functions that call other tasks, each as a job of its own."""
+"""Tests of `ctx.call`, with which a durable function runs another task as a child job."""
 
 from __future__ import annotations
 
@@ -196,7 +196,7 @@ async def test_calls_of_a_tenant_stay_there_whoever_runs_them() -> None:
 
 
 @pytest.mark.parametrize("patience", [SuspendTimeouts(), LEAVES], ids=["stays", "leaves"])
-async def test_calls_wait_for_room_without_the_slot_that_would_make_it(
+async def test_calls_to_a_full_queue_wait_without_holding_a_slot(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: SuspendTimeouts
 ) -> None:
     monkeypatch.setattr("quorate.application.durable.function_attempt.FULL_PAUSE_SECONDS", 0.1)

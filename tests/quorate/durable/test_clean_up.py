@@ -58,7 +58,7 @@ def booking(done: list[str]) -> Scheduler:  # noqa: PLR0915 -- a list of small t
         await ctx.run("reserve", done.append, "reserve")
         try:
             await asyncio.gather(body(ctx, where))
-        except asyncio.CancelledError:  # It is swallowed, and the job is cancelled all the same.
+        except asyncio.CancelledError:  # Swallowed, but the job is still cancelled.
             await ctx.run("release", done.append, "release")
             await ctx.run("refund", done.append, "refund")
         raise BeginAgain(where)
@@ -124,7 +124,7 @@ async def test_clean_up_steps_run_once_and_are_saved(task: str, where: str) -> N
     async with simulated(app, nodes=1) as world:
         job = await app.submit(task, where)
         await world.run("10m")
-        assert done == ["reserve"]  # Leaving the worker has run no clean-up.
+        assert done == ["reserve"]  # The suspension has run no clean-up.
         await job.cancel()
         await world.settle("1d")
         steps = await app.client.jobs.steps(job.id)

@@ -1,4 +1,5 @@
-"""A resumed function takes the branch that it took before, and a step never runs beside itself."""
+"""Tests that a resumed function takes the same branch, and that a step never runs concurrently with
+itself."""
 
 from __future__ import annotations
 
@@ -227,13 +228,13 @@ async def test_a_duration_that_is_computed_from_the_clock_survives_a_replay(wait
         ({"duration": 1, "until": datetime(2030, 1, 1, tzinfo=UTC)}, "either a duration"),
     ],
 )
-async def test_a_new_sleep_refuses_what_is_no_time(arguments: Any, cure: str) -> None:
+async def test_a_new_sleep_refuses_an_invalid_time(arguments: Any, cure: str) -> None:
     job = Attempts(lambda ctx: ctx.sleep("nap", **arguments))
     ended = await job.attempt()
     assert ended is not None and cure in ended[1] and job.store.names == []
 
 
-async def test_time_and_chance_are_the_same_in_every_attempt() -> None:
+async def test_time_and_random_values_are_the_same_in_every_attempt() -> None:
     app = Scheduler()
 
     @app.task()
@@ -273,7 +274,7 @@ async def test_patched_is_false_for_jobs_that_had_passed_it(
     assert len(seen) > 1 and {*seen} == {fee}
 
 
-# -- a step never runs beside itself ---------------------------------------------------------------
+# -- a step never runs concurrently with itself ----------------------------------------------------
 
 
 class Payments:

@@ -1,4 +1,4 @@
-"""Steps are done once, whatever becomes of attempts: what they return, raise, and are named."""
+"""Tests that steps run once across attempts, and of their results, exceptions and names."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Declined(Exception):
         self.card, self.code = card, code
 
 
-async def test_results_are_what_they_were_declared_as_in_each_attempt() -> None:
+async def test_results_have_their_declared_type_in_every_attempt() -> None:
     async def nothing() -> None:
         return None
 
@@ -66,7 +66,7 @@ async def test_results_are_what_they_were_declared_as_in_each_attempt() -> None:
     assert found == [[None, b"\x00\xff", {1, 2}, Point(1), Order(id=7, tags={"a"}), [1, 2]]] * 2
 
 
-async def test_what_cannot_be_kept_or_read_is_no_matter_of_retries() -> None:
+async def test_a_result_that_cannot_be_saved_or_read_is_not_retried() -> None:
     async def strange() -> object:
         return asyncio.Lock()
 
@@ -87,7 +87,7 @@ async def test_what_cannot_be_kept_or_read_is_no_matter_of_retries() -> None:
     assert said is not None and said[0] == "dead" and "--from number" in said[1]
 
 
-async def test_calls_that_cannot_do_what_they_say_name_the_cure() -> None:
+async def test_errors_for_misused_calls_name_the_fix() -> None:
     async def one() -> int:
         return 1
 
@@ -123,7 +123,7 @@ async def test_calls_that_cannot_do_what_they_say_name_the_cure() -> None:
         assert said is not None and said[0] == "dead" and cure in said[1]
 
 
-async def test_calls_that_were_cancelled_or_have_yet_to_begin_were_not_forgotten() -> None:
+async def test_cancelled_and_unstarted_calls_are_not_reported_as_never_awaited() -> None:
     async def one() -> int:
         return 1
 
@@ -141,7 +141,7 @@ async def test_calls_that_were_cancelled_or_have_yet_to_begin_were_not_forgotten
 
 
 @pytest.mark.parametrize("name", ["", (), 1.5, None, ("a", b"")])
-async def test_names_that_are_none(name: Any) -> None:
+async def test_invalid_step_names_are_refused(name: Any) -> None:
     async def function(ctx: Context) -> None:
         await ctx.run(name, int)
 
@@ -264,10 +264,10 @@ def _raised_by(function: Callable[[], object]) -> Exception:
 
 
 async def test_the_first_attempt_raises_what_later_ones_do() -> None:
-    """Else `except` would take one way before a crash, and another one after it."""
+    """Otherwise `except` would take one branch before a crash, and another after it."""
 
     class Unreachable(Exception):
-        """No other process finds it."""
+        """A local class, which no other process can import."""
 
     errors = [
         _raised_by(lambda: Order.model_validate_json('{"id": "many"}')),
@@ -319,7 +319,7 @@ async def test_what_a_task_does_not_retry_is_not_retried_as_a_step() -> None:
     assert len(tries) == 2
 
 
-async def test_the_key_of_a_step_is_its_own_until_people_repeat_it() -> None:
+async def test_a_step_key_is_unique_and_stable_until_a_manual_rerun() -> None:
     keys: list[str] = []
 
     async def charge() -> None:
@@ -382,7 +382,7 @@ async def test_a_function_without_an_end_begins_again() -> None:
     assert not job.store.ended and not job.outbox.held
 
 
-async def test_a_thousand_steps_and_what_is_said_of_them() -> None:
+async def test_a_replay_of_a_thousand_steps_does_not_repeat_their_log_lines() -> None:
     async def function(ctx: Context) -> int:
         total = 0
         ctx.log("begins")
@@ -404,7 +404,7 @@ async def test_a_thousand_steps_and_what_is_said_of_them() -> None:
     assert (job.logs[1] or "").splitlines() == ["item 999", "the end"]
 
 
-async def test_a_wait_has_an_end() -> None:
+async def test_a_wait_needs_a_finite_timeout() -> None:
     async def event(ctx: Context) -> None:
         await ctx.event("paid", timeout=None)  # type: ignore[arg-type]
 

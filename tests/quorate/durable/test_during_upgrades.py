@@ -1,4 +1,4 @@
-"""Functions that are submitted while the cluster's level does not allow them yet."""
+"""Tests of durable functions that are submitted before the feature level supports them."""
 
 from __future__ import annotations
 

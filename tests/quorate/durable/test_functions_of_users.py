@@ -1,4 +1,4 @@
-"""What users of asyncio write ends the same way wherever a function is interrupted or leaves."""
+"""Tests that common asyncio patterns give the same result after any interruption or suspension."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ each = pytest.mark.parametrize(
 
 
 class Interrupting(MemoryStore):
-    """Takes the job off its worker when that has said so much."""
+    """A store that takes the job away from its worker after `after` moves."""
 
     def __init__(self, after: int, **options: Any) -> None:
         super().__init__(**options)
         self.after = after
         self.attempts: Attempts | None = None
-        self.saved: set[bytes] = set()  # results, by then
+        self.saved: set[bytes] = set()  # The step results saved before the interruption.
 
     async def send_move(self, said: StepMove) -> MoveAnswer:
         answer = await super().send_move(said)
@@ -48,7 +48,7 @@ def job(function: Function, store: MemoryStore) -> tuple[Attempts, Steps]:
 
 
 @each
-async def test_it_leaves_at_each_wait(function: Function, returned: Any) -> None:
+async def test_a_function_may_be_suspended_at_every_wait(function: Function, returned: Any) -> None:
     attempts, step = job(function, MemoryStore(idle="leave"))
     assert await attempts.result() == returned
     once = dict.fromkeys(step.done, 1) | MAY_REPEAT.get(function, {})
@@ -57,10 +57,10 @@ async def test_it_leaves_at_each_wait(function: Function, returned: Any) -> None
 
 @pytest.mark.parametrize("idle", ["jump", "leave"])
 @each
-async def test_it_is_interrupted_after_each_word(
+async def test_a_function_may_be_interrupted_after_every_move(
     function: Function, returned: Any, idle: Any
 ) -> None:
-    """Only steps that it was in are run again."""
+    """Only steps whose results were not saved run again."""
     after, is_over = 0, False
     while not is_over:
         after += 1

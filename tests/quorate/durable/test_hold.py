@@ -1,4 +1,4 @@
-"""A worker that was silent for too long asks whose a job is before its next step begins."""
+"""Tests that a worker that lost contact confirms that it holds a job before it starts a step."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-async def test_what_is_read_after_a_long_silence_proves_nothing() -> None:
+async def test_a_frame_after_a_long_silence_does_not_confirm_the_hold() -> None:
     cluster = Stream()
     hold = cluster.outbox.hold
-    assert cluster.link.store_of((1, 1)).is_held()  # nothing was said yet of any time to live
+    assert cluster.link.store_of((1, 1)).is_held()  # no time to live is known yet
     hold.confirmed(now(), ttl_seconds=100)
     store = cluster.link.store_of((1, 1))
     hold.note_frame(now() + 49)
@@ -42,7 +42,7 @@ async def test_the_cluster_is_asked_for_each_job_while_there_is_no_link() -> Non
     store = cluster.link.store_of((1, 1))
     cluster.outbox.close()
     assert not store.is_held()
-    assert not store.is_held(now() - 51)  # that answer was long on its way
+    assert not store.is_held(now() - 51)  # that answer took too long to arrive
     assert store.is_held(now())
     assert not store.is_held()
 
@@ -52,7 +52,7 @@ async def test_no_step_begins_that_another_attempt_may_have_done(code: str) -> N
     asked: list[StepMove] = []
 
     class Doubtful(MemoryStore):
-        """Has been away."""
+        """A store that is unsure whether its worker still holds the job."""
 
         def is_held(self, asked_at: float | None = None) -> bool:
             return asked_at is not None

@@ -1,4 +1,4 @@
-"""A function leaves its worker when nothing of it has anything to do there, and only then."""
+"""Tests that a function is suspended when all of its tasks are waiting, and only then."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def until(is_so: Callable[[], Any]) -> None:
 
 
 async def looked(job: Attempts, times: int = 3) -> None:
-    """Returns once it was considered so often whether the function may leave."""
+    """Waits until the worker has checked `times` times whether to suspend the function."""
     waits, seen = job.run.context().function().waits, 0
     consider = waits.consider
 
@@ -86,7 +86,7 @@ async def with_a_thread(ctx: Context, gate: asyncio.Event) -> None:
     "function",
     [busy_beside, in_a_group, with_a_timeout, with_that_of_anyio, with_wait_for, with_a_thread],
 )
-async def test_it_stays_while_anything_else_goes_on(function: Any) -> None:
+async def test_a_function_is_not_suspended_while_it_has_other_work(function: Any) -> None:
     if function is with_that_of_anyio:
         pytest.importorskip("anyio")
     gate = asyncio.Event()
@@ -100,7 +100,7 @@ async def test_it_stays_while_anything_else_goes_on(function: Any) -> None:
     assert await job.end() == ("done", None)
 
 
-async def test_it_leaves_when_its_worker_stops_and_is_handed_on_if_it_has_timers() -> None:
+async def test_a_stopping_worker_suspends_a_function_or_hands_it_on_if_it_has_timers() -> None:
     async def waits(ctx: Context) -> None:
         await ctx.sleep("nap", "1d")
 
@@ -115,7 +115,7 @@ async def test_it_leaves_when_its_worker_stops_and_is_handed_on_if_it_has_timers
         assert job.store.away_until == pytest.approx(job.store.time() + away, abs=5)
 
 
-async def test_it_leaves_before_half_of_its_time_is_over_and_when_others_need_what_it_has() -> None:
+async def test_a_function_is_suspended_early_if_its_timeout_nears_or_it_holds_resources() -> None:
     async def function(ctx: Context) -> None:
         await ctx.sleep("nap", "1d")
 
@@ -128,7 +128,7 @@ async def test_it_leaves_before_half_of_its_time_is_over_and_when_others_need_wh
     assert await job.attempt() is None
 
 
-async def test_tasks_of_libraries_neither_keep_it_nor_end_with_it() -> None:
+async def test_library_tasks_neither_prevent_a_suspension_nor_end_with_it() -> None:
     path = f"{sysconfig.get_paths()['purelib']}/pool.py"
     source = "async def clean(gate):\n    await gate.wait()"
     library: dict[str, Any] = {}
@@ -151,7 +151,7 @@ async def test_tasks_of_libraries_neither_keep_it_nor_end_with_it() -> None:
     await begun[0]
 
 
-async def test_whatever_it_makes_of_leaving_does_not_count() -> None:
+async def test_catching_the_suspension_has_no_effect() -> None:
     said: list[str] = []
 
     async def function(ctx: Context) -> str:
@@ -159,7 +159,7 @@ async def test_whatever_it_makes_of_leaving_does_not_count() -> None:
             await ctx.sleep("nap", "1d")
         except BaseException:
             said.append(str(ctx.stop_reason))
-            for _ in range(2):  # nothing is begun any more
+            for _ in range(2):  # no new step starts
                 try:
                     await ctx.run("refund", said.append, "refund")
                 except BaseException as error:
@@ -173,7 +173,7 @@ async def test_whatever_it_makes_of_leaving_does_not_count() -> None:
 
 
 class Slow(MemoryStore):
-    """Answers when it is told to."""
+    """A store that delays its answer to a suspension until `gate` is set."""
 
     def __init__(self) -> None:
         super().__init__(idle="leave")
@@ -190,7 +190,7 @@ class Slow(MemoryStore):
 
 
 @pytest.mark.parametrize("code", ["news", "not_allowed"])
-async def test_a_refused_leave_changes_nothing(code: str) -> None:
+async def test_a_refused_suspension_changes_nothing(code: str) -> None:
     async def function(ctx: Context) -> str:
         found = await ctx.event("paid", timeout="1d")
         return "" if found is None else found.payload
@@ -203,14 +203,14 @@ async def test_a_refused_leave_changes_nothing(code: str) -> None:
     await store.is_asked.wait()
     store.send("paid", "much")
     await asyncio.sleep(0.01)
-    assert job.runner.running  # it waits for the answer, or would go on in two places
+    assert job.runner.running  # without the answer, the function might continue on two workers
     store.gate.set()
     assert await job.end() == ("done", "much")
 
 
 @pytest.mark.parametrize("how", ["cancel", "stop", "drop", "release_all", "timeout"])
 @pytest.mark.parametrize("where", ["step", "sleep", "event", "pause", "leaving"])
-async def test_it_can_be_stopped_wherever_it_is(how: str, where: str) -> None:
+async def test_a_function_can_be_stopped_at_any_point(how: str, where: str) -> None:
     async def fail() -> None:
         raise ConnectionError
 

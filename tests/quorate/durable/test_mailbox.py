@@ -99,7 +99,7 @@ async def statuses(handle: Handle[Any]) -> list[str]:
 async def until_receiving(handle: Handle[Any], topic: str = "default") -> None:
     async with asyncio.timeout(20):
         while topic not in (await handle.client.messages.mailbox(handle)).receiving:
-            pass  # Each answer takes a moment.
+            pass  # No sleep is needed, because each request takes some time.
 
 
 async def test_requests_state_and_rejections(live: Scheduler) -> None:
@@ -282,7 +282,7 @@ async def test_a_release_with_another_type_does_not_skip_an_old_message(live: Sc
 
 
 def stall_once(ctx: Context, kind: str) -> asyncio.Event:
-    """The first move of this kind reaches the node, and its answer never comes. Sets the event."""
+    """Withholds the answer to the first move of this kind, and then sets the returned event."""
     store: Store = ctx.recorder.store if isinstance(ctx, ContextStub) else ctx.step_store()
     say, said = store.send_move, asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""Durable functions that are plain ones: in threads, and in processes of their own."""
+"""Tests of synchronous durable functions, which run in threads or in their own processes."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def app() -> AsyncIterator[Scheduler]:
 
 
 async def test_steps_run_once_in_the_thread_of_their_job(app: Scheduler) -> None:
-    """And with its context variables. Coroutines run on the worker's loop."""
+    """Steps see the job's context variables. Async steps run on the worker's event loop."""
     ran: list[tuple[str, threading.Thread, str]] = []
 
     def note(name: str) -> str:
@@ -125,7 +125,7 @@ async def test_a_stop_reaches_a_thread_that_waits_at_once(app: Scheduler) -> Non
     def sleeps(ctx: Context) -> None:
         loop.call_soon_threadsafe(waits.put_nowait, None)
         try:
-            ctx.sleep("long", 1.9)  # not long enough to leave
+            ctx.sleep("long", 1.9)  # too short for a suspension
         except BaseException as error:
             told = f"{type(error).__name__} {ctx.stop_reason}"
             loop.call_soon_threadsafe(heard.put_nowait, told)
@@ -141,7 +141,7 @@ async def test_a_stop_reaches_a_thread_that_waits_at_once(app: Scheduler) -> Non
 
 @pytest.mark.usefixtures("no_pauses")
 async def test_steps_end_in_their_thread_when_time_is_up(app: Scheduler) -> None:
-    """Their own, which they may not outlive, or that of the job: then what they return is kept."""
+    """A step's own timeout interrupts it. After the job's timeout, its result is still saved."""
     ended = list[int]()
 
     @app.task(max_retries=1, retry={"strategy": "fixed", "base_seconds": 0.01, "jitter": False})
@@ -168,7 +168,7 @@ async def test_steps_end_in_their_thread_when_time_is_up(app: Scheduler) -> None
 
 
 async def test_tasks_can_be_called_where_a_loop_runs() -> None:
-    """As tests do. What only looks like a plain function gets awaitables."""
+    """Tests call tasks directly. A `def` that returns a coroutine gets the async context."""
     app = Scheduler("http://127.0.0.1:1")
 
     async def double(number: int) -> int:
@@ -205,15 +205,15 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, app: Scheduler) -> I
     del sys.modules["steps_in_process"]
 
 
-async def test_functions_with_a_process_ask_their_worker(
+async def test_functions_in_a_process_save_steps_through_their_worker(
     app: Scheduler, module: ModuleType
 ) -> None:
-    """In the sandbox as well, where they have no network."""
+    """This also works in the sandbox, where the process has no network."""
     async with Worker(module.app, slots=1, sandbox=has_sandbox()):
         handle = await app.submit("order", 7)
         declined = await (await app.submit("refused")).wait(60)
         assert (declined.error_type, declined.attempt) == ("ValueError", 1)
-        # There is one process, so the function has left it.
+        # There is only one process, so this job can run only after the function is suspended.
         await (await app.submit("process_id")).result(60)
         await app.client.events.send("paid", "today")
         await app.client.events.send("paid", "tomorrow")
@@ -224,10 +224,10 @@ async def test_functions_with_a_process_ask_their_worker(
         ]  # fmt: skip
 
 
-async def test_a_thread_that_waits_is_free_again(
+async def test_a_suspended_function_frees_its_thread(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever the function makes of that: it begins anew when its wait is over."""
+    """Catching the suspension has no effect: the function is resumed when its wait ends."""
     monkeypatch.setattr("quorate.worker.job_context_backend.IN_THREAD", SuspendTimeouts(0.05))
     left, loop = asyncio.Queue[str](), asyncio.get_running_loop()
 
@@ -251,7 +251,7 @@ async def test_a_thread_that_waits_is_free_again(
 
 
 @pytest.mark.parametrize("waits_itself", [False, True])
-async def test_a_function_stays_while_a_thread_of_it_is_busy(
+async def test_a_function_is_not_suspended_while_one_of_its_threads_is_busy(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, waits_itself: bool
 ) -> None:
     monkeypatch.setattr("quorate.worker.job_context_backend.IN_THREAD", SuspendTimeouts(0.01, 0.01))

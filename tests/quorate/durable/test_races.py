@@ -1,4 +1,4 @@
-"""A race has the same winner in each attempt, however its ends reach the worker."""
+"""Tests that a race has the same winner in every attempt, in whatever order results arrive."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorate.wire.durable import MoveAnswer, StepsAnswer
 
 
 async def first_of(**runners: Coroutine[Any, Any, Any]) -> str:
-    """Whoever is done when the first one is."""
+    """Returns the names of the runners that are done when the first one is."""
     tasks = [asyncio.create_task(each, name=name) for name, each in runners.items()]
     done, rest = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     if rest:
@@ -25,7 +25,7 @@ async def first_of(**runners: Coroutine[Any, Any, Any]) -> str:
 
 
 async def winners(store: MemoryStore, race: Any) -> list[str]:
-    """In the attempt that runs it, and in one that finds all of it saved."""
+    """Returns the winner in the attempt that runs the race, and in the one that replays it."""
     found: list[str] = []
 
     async def function(ctx: Context) -> None:
@@ -40,11 +40,11 @@ async def winners(store: MemoryStore, race: Any) -> list[str]:
 
 
 async def quick() -> None:
-    """It ends at once."""
+    """A step that ends at once."""
 
 
 class Together(MemoryStore):
-    """Answers what was said side by side at one moment, as one request has it."""
+    """A store that answers concurrent moves all at once, as if they shared one request."""
 
     def __init__(self) -> None:
         super().__init__(idle="stay")
@@ -58,7 +58,7 @@ class Together(MemoryStore):
         return answer
 
 
-async def test_what_one_request_has_saved_ends_one_by_one() -> None:
+async def test_steps_that_were_saved_together_complete_one_by_one() -> None:
     async def race(ctx: Context) -> str:
         runners = {name: ctx.run(name, quick) for name in ("a", "b", "c")}
         return await first_of(**runners)
@@ -67,7 +67,7 @@ async def test_what_one_request_has_saved_ends_one_by_one() -> None:
 
 
 class Late(MemoryStore):
-    """An event comes beside the end of a step, and one of them is heard of later."""
+    """A store in which an event and a step end together, and the earlier one is reported last."""
 
     def __init__(self, event_is: str) -> None:
         super().__init__(idle="stay")
@@ -103,14 +103,14 @@ async def test_steps_and_events_end_in_the_order_that_is_saved(event_is: str, fi
 
 
 async def turns() -> None:
-    """As many as code needs to act on whatever it was told."""
+    """Lets the event loop run often enough for the function to react to pending results."""
     for _ in range(50):
         await asyncio.sleep(0)
 
 
 class Slow(MemoryStore):
-    """An event has ended before step `a`, which has to look for it while `b` ends, as after the
-    death of a leader."""
+    """A store in which an event ends before step `a`, as after a leader's death. Step `b` ends
+    while `a` is still fetching that earlier result."""
 
     def __init__(self) -> None:
         super().__init__(idle="stay")
@@ -126,7 +126,7 @@ class Slow(MemoryStore):
         answer = await super().send_move(said)
         for listener in listeners:
             listener()
-        await self.is_read.wait()  # for others; what it tells of `a` comes before the answer
+        await self.is_read.wait()  # another read reports `a` before this answer does
         return answer
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
@@ -138,7 +138,7 @@ class Slow(MemoryStore):
         return await super().read(after, news=news)
 
 
-async def test_who_looks_for_earlier_ends_keeps_its_place() -> None:
+async def test_a_step_that_fetches_earlier_results_keeps_its_place() -> None:
     async def race(ctx: Context) -> str:
         paid = asyncio.create_task(ctx.event("paid", timeout="1d"))
         steps = {"a": store.is_waited.wait, "b": store.looks.wait}

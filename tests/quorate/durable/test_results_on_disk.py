@@ -1,4 +1,4 @@
-"""Functions whose step results are on the node's disk, as their users and operators see them."""
+"""Tests of durable functions whose step results have spilled to the node's disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Steps go by the worker's stream where the node takes them there, and else by requests."""
+"""Tests that steps are saved over the worker's WebSocket if possible, and otherwise over HTTP."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Stream(Cluster):
         self._numbers = count(1)
 
     def frames(self) -> list[list[tuple[int, int, str]]]:
-        """Job, number and name of each step that is sent now."""
+        """Returns the job id, move number and step name of each item in each pending frame."""
         sent: list[Any] = []
         for frame in self.outbox.frames(lambda: next(self._numbers)):
             kind, _, items = msgspec.msgpack.decode(frame)
@@ -44,7 +44,7 @@ def said(name: str, kind: Any = "completed", size: int = 1) -> StepMove:
     return StepMove(kind, json.dumps(name).encode(), msgspec.Raw(b"1" * size))
 
 
-async def test_all_that_has_ended_shares_a_frame_and_each_function_has_one_at_a_time() -> None:
+async def test_steps_share_a_frame_and_a_function_has_one_frame_in_flight() -> None:
     cluster = Stream()
     one, other = (cluster.link.store_of((number, 1)) for number in (1, 2))
     answers = [one.send_move(said("a")), one.send_move(said("b")), other.send_move(said("c"))]
@@ -57,25 +57,25 @@ async def test_all_that_has_ended_shares_a_frame_and_each_function_has_one_at_a_
     assert cluster.frames() == []
     assert cluster.outbox.has_unacknowledged
     cluster.outbox.take(Saved(1, [1, 2, 1]))
-    assert cluster.frames() == [[(1, 3, "d")]]  # a sleep goes by a request, and what is behind it
+    assert cluster.frames() == [[(1, 3, "d")]]  # a sleep and later moves use a request
     cluster.outbox.take(Saved(2, [3]))
     assert [answer.number for answer in await asyncio.gather(*answers)] == [1, 2, 1, 3, 0, 0]
     assert cluster.heard == [[("2", 2, "e"), ("2", 3, "f")]]
     assert not cluster.outbox.has_unacknowledged
 
 
-async def test_what_is_not_saved_is_asked_for_with_its_number() -> None:
+async def test_unsaved_steps_are_resent_by_request_with_the_same_number() -> None:
     cluster = Stream()
     one, other = (cluster.link.store_of((number, 1)) for number in (1, 2))
     answers = [one.send_move(said("a")), other.send_move(said("b")), other.send_move(said("c"))]
     cluster.frames()
     cluster.outbox.take(Saved(1, [1, 1, 0]))
     answers.append(other.send_move(said("d")))
-    assert cluster.frames() == []  # it waits for the one before it
+    assert cluster.frames() == []  # "d" waits until "c" is saved
     await answers[2]
     assert cluster.heard == [[("2", 2, "c")]]
     assert cluster.frames() == [[(2, 3, "d")]]
-    cluster.outbox.close()  # nobody knows whether that has arrived
+    cluster.outbox.close()  # it is unknown whether the frame has arrived
     answers.append(one.send_move(said("e")))
     await asyncio.gather(*answers)
     assert sorted(cluster.heard[1:]) == [[("1", 2, "e")], [("2", 3, "d")]]
@@ -95,12 +95,12 @@ async def test_frames_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     assert cluster.heard == [[("3", 1, "a")]]
 
 
-async def test_who_begins_asks_by_a_frame_and_else_by_a_request() -> None:
+async def test_the_first_read_uses_a_frame_and_falls_back_to_a_request() -> None:
     cluster = Stream()
     stores = [cluster.link.store_of((number, 1)) for number in range(3)]
 
     async def begin(*, answers: Begun | None) -> list[bool]:
-        """Whether the node has told them when their jobs were created."""
+        """Returns for each store whether the node reported its job's creation time."""
         begins = asyncio.gather(*(store.read(0) for store in stores))
         await asyncio.sleep(0)
         (frame,) = cluster.outbox.frames(lambda: 1)

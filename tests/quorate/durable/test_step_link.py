@@ -1,4 +1,4 @@
-"""What functions say reaches the cluster once, in their order, however often it has to be said."""
+"""Tests that `StepLink` delivers each function's moves once and in order, despite retries."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Moves = list[dict[str, Any]]
 
 
 class Cluster:
-    """Answers requests by the next of `outcomes`, and everything after them with success."""
+    """A fake cluster that answers with the next of `outcomes`, and then always with success."""
 
     def __init__(self, *outcomes: QuorateError | Callable[[Moves], list[str]]) -> None:
         self.outcomes = [*outcomes]
@@ -75,7 +75,7 @@ async def test_no_step_begins_where_none_can_be_saved() -> None:
     assert cluster.heard == [[]] * 4
 
 
-async def test_what_cannot_be_read_is_refused_by_itself() -> None:
+async def test_an_invalid_move_is_refused_without_the_others_in_its_request() -> None:
     bad = ValidationError("no such kind", code="validation")
     cluster = Cluster(bad, lambda _: [""], bad)
     stores = [cluster.link.store_of((number, 1)) for number in (1, 2, 3)]
@@ -83,7 +83,7 @@ async def test_what_cannot_be_read_is_refused_by_itself() -> None:
     assert [answer.code for answer in answers] == ["", "validation", ""]
 
 
-async def test_what_comes_after_something_refused_is_said_again() -> None:
+async def test_moves_after_a_refused_move_are_resent() -> None:
     cluster = Cluster(lambda moves: ["news", "again", "again", ""])
     one, other = cluster.link.store_of((1, 1)), cluster.link.store_of((2, 1))
     answers = [one.send_move(said(name)) for name in "abc"] + [other.send_move(said("d"))]
@@ -91,7 +91,7 @@ async def test_what_comes_after_something_refused_is_said_again() -> None:
     assert cluster.heard[1] == [("1", 4, "b"), ("1", 5, "c")]
 
 
-async def test_requests_are_shared_and_jobs_are_in_one_at_a_time() -> None:
+async def test_jobs_share_requests_and_each_has_one_request_in_flight() -> None:
     cluster = Cluster()
     stores = [cluster.link.store_of((number, 1)) for number in range(1, 501)]
     first = [store.send_move(said("a")) for store in stores]

@@ -1,4 +1,4 @@
-"""What durable functions and other jobs do when the room for step results runs out."""
+"""Tests of durable functions and other jobs when the storage for step results is full."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The test kit runs durable functions: steps are given, waits take no time, interruptions are
-tried."""
+"""Tests that the test kit can stub steps, skip waits and interrupt durable functions."""
 
 from __future__ import annotations
 
@@ -36,7 +35,7 @@ from quorate.testing.eager_cluster import SubmittedJob
 pytest_plugins = ["quorate.pytest_plugin"]
 
 app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
-paid: list[Any] = []  # what steps have really done
+paid: list[Any] = []  # the side effects of the steps that really ran
 
 
 class Plan(msgspec.Struct):
@@ -88,7 +87,7 @@ async def refund(order: int, ctx: Context) -> str:
 SENT = "sent to ann, sent to ben"
 
 
-async def test_steps_are_given_and_weeks_take_no_time() -> None:
+async def test_steps_can_be_stubbed_and_waits_take_no_time() -> None:
     began = time.monotonic()
     stub = ContextStub()
     given = {"plan": Plan(300, ["ann"]), ("mail", "ann"): "by hand"}
@@ -101,7 +100,7 @@ async def test_steps_are_given_and_weeks_take_no_time() -> None:
     assert paid == [2, "ann", "ben", "ben"]  # a step that fails is tried again, without a pause
 
 
-async def test_what_a_test_gives_has_to_be_asked_for_and_to_fit() -> None:
+async def test_stubbed_steps_and_events_must_be_used_and_match_their_types() -> None:
     with pytest.raises(AssertionError, match="has 'plna', but the function only reached 'plan'"):
         await run_task(refund, 2, steps={"plna": Plan(1)})
     with pytest.raises(AssertionError, match="has not waited for the events 'ok:4'"):
@@ -265,7 +264,7 @@ async def test_errors_and_races_come_out_the_same() -> None:
 TASKS = dict(app.tasks)
 
 
-async def test_nothing_jumps_while_something_is_busy() -> None:
+async def test_time_does_not_jump_while_other_work_is_running() -> None:
     ended: list[str] = []
 
     async def work() -> None:
@@ -315,7 +314,7 @@ async def _submit_book() -> str:
 
 
 @pytest.mark.parametrize(("function", "returned"), RETURNS)
-async def test_nothing_is_said_against_what_users_of_asyncio_write(
+async def test_common_asyncio_patterns_pass_the_durability_check(
     function: Function, returned: Any
 ) -> None:
     step = Steps()
@@ -372,7 +371,7 @@ async def waits_under_a_timer(ctx: Context) -> None:
         (waits_under_a_timer, r"test_testing.py:\d+ in waits_under.* asyncio.timeout"),
     ],
 )
-async def test_what_would_not_survive_is_told_with_its_line(
+async def test_code_that_is_not_durable_is_reported_with_its_line(
     function: Callable[..., Any], told: str
 ) -> None:
     with pytest.raises(NotDurable, match=told):
@@ -400,7 +399,7 @@ def test_eager_functions_run_where_no_loop_does() -> None:
         assert refund.submit_sync(2).result() == "kept"
 
 
-async def test_a_workflow_goes_on_when_its_function_has() -> None:
+async def test_an_eager_workflow_continues_when_its_function_ends() -> None:
     flow = app.workflow("paying")
 
     @flow.task()

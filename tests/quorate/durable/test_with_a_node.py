@@ -1,4 +1,4 @@
-"""Durable functions at workers of a real node."""
+"""Tests of durable functions on workers that are connected to a real node."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ print(sorted(name for name in sys.modules if name.startswith("quorate.applicatio
 """
 
 
-async def test_functions_leave_a_worker_that_stops_and_a_full_one(
+async def test_functions_are_suspended_when_their_worker_is_full_or_stops(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(function_port, "WAITING_MAX", function_port.MANY_WAITING_JOBS + 10)
@@ -82,7 +82,7 @@ async def test_functions_leave_a_worker_that_stops_and_a_full_one(
     assert len({worker for worker, _ in entered}) == 2
 
 
-async def test_a_function_without_an_end_keeps_events_and_forgets_steps() -> None:
+async def test_begin_again_keeps_events_and_forgets_steps() -> None:
     app = Scheduler()
     keys: list[str] = []
 

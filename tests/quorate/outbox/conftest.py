@@ -1,4 +1,4 @@
-"""A shop with a database, and a real node."""
+"""Fixtures for the outbox tests: an application with a database, and a real node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorate.testing import local_node
 
 
 class Shop:
-    """An application whose jobs commit with what is in `database`."""
+    """An application that writes its jobs to the outbox in `database`."""
 
     def __init__(self, address: str, database: Any) -> None:
         self.address, self.database = address, database
@@ -32,7 +32,7 @@ class Shop:
         self.send = send
 
     def write(self, numbers: range, **options: Any) -> None:
-        """A transaction with a job for each."""
+        """Writes one job for each number, in one transaction."""
         for number in numbers:
             self.send.submit_sync(number, outbox=self.database, **options)
         self.database.commit()
@@ -52,7 +52,7 @@ class Shop:
         await until(lambda: len(self.ask("id")) == left)
 
     async def submitted(self) -> list[int]:
-        """What the cluster has."""
+        """Returns the sorted payloads of the jobs in the cluster."""
         return sorted([job.payload async for job in self.app.client.jobs.iterate()])
 
     async def arrived(self) -> list[int]:
@@ -61,7 +61,7 @@ class Shop:
         return [job.payload for job in sorted(jobs, key=lambda job: int(job.id))]
 
     def connect(self) -> Any:
-        """Another connection of the application, which does not commit by itself."""
+        """Opens another connection to the database, without autocommit."""
         return connect(self.address)
 
 
@@ -131,7 +131,7 @@ def pgbouncer_address(postgresql_server: Any, pgbouncer_server: Any) -> str:
     ]
 )
 def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """Of each kind of database, with an empty outbox."""
+    """The URL of each kind of database, with an empty outbox."""
     if request.param == "sqlite":
         found = f"sqlite:///{tmp_path / 'any.db'}"
     else:

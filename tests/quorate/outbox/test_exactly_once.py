@@ -1,4 +1,4 @@
-"""Whatever happens to relays, a job is submitted once."""
+"""Tests that each outbox job is submitted exactly once, whatever happens to the relays."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ JOBS = 3
 
 
 class Killed(BaseException):
-    """In place of kill -9: nobody handles it."""
+    """Simulates kill -9, because the relay does not catch it."""
 
 
 class Steps:
-    """Ends the relay at one of the points before and behind each statement and each request."""
+    """Kills the relay at a chosen point before or after a SQL statement or a request."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
-        self.left = -1  # until it is killed; below 0: never
+        self.left = -1  # points until the kill; negative means never
         execute, request = relay_connection.execute_retrying_locks, Transport.request
 
         def watched_execute(*asked: Any) -> None:
@@ -59,7 +59,7 @@ async def test_a_relay_may_be_killed_at_any_step(served: Any, monkeypatch: Any) 
         steps.left = rounds
         dying = Relay(served.address, served.app)
         serving = asyncio.ensure_future(dying.run())
-        emptied = asyncio.ensure_future(served.emptied(rounds - 1))  # refused ones stay
+        emptied = asyncio.ensure_future(served.emptied(rounds - 1))  # refused rows stay
         await asyncio.wait({serving, emptied}, return_when=asyncio.FIRST_COMPLETED)
         dying.stop()
         with suppress(Killed):
@@ -72,7 +72,7 @@ async def test_a_relay_may_be_killed_at_any_step(served: Any, monkeypatch: Any) 
     assert [error for (error,) in served.ask("error") if "unique_key is taken" not in error] == []
 
 
-async def test_relays_may_rob_each_other(served: Any, monkeypatch: Any) -> None:
+async def test_relays_may_steal_each_others_batches(served: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(claims, "CLAIM_SECONDS", 0)
     monkeypatch.setattr(relay, "POLL_SECONDS", 0.01)
     served.write(range(100))
@@ -87,7 +87,7 @@ async def test_relays_may_rob_each_other(served: Any, monkeypatch: Any) -> None:
 async def test_a_proxy_that_refuses_what_was_accepted_makes_no_job_twice(
     served: Any, monkeypatch: Any
 ) -> None:
-    """The answer to the first try is lost, and the second one goes another way."""
+    """The answer to the first try is lost, and a proxy refuses the retry as too large."""
     request, lost = Transport.request, []
 
     async def by_a_proxy(transport: Transport, *asked: Any, **more: Any) -> Any:

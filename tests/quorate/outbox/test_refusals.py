@@ -1,4 +1,4 @@
-"""What the cluster does not take, or not yet."""
+"""Tests of outbox jobs that the cluster refuses or cannot accept yet."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def test_a_row_that_is_no_job_holds_up_no_other(served: Any) -> None:
     assert [error for (error,) in served.ask("error") if not error] == []
 
 
-async def test_what_is_too_large_for_a_job_can_stay_in_the_database(served: Any) -> None:
+async def test_an_oversized_payload_is_refused_with_advice(served: Any) -> None:
     served.write(range(2))
     large = json.dumps({"name": "t", "payload": "x" * (256 << 10)})
     served.database.execute("UPDATE quorate_outbox SET job = ? WHERE id = 1", (large,))

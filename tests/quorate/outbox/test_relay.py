@@ -1,4 +1,4 @@
-"""Jobs that commit with the data they belong to, through SQLite and a real node."""
+"""Tests of the transactional outbox and its relay, with SQLite and a real node."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def test_a_job_exists_exactly_if_its_transaction_has_committed(
         lost.result()
 
 
-def test_what_can_be_known_is_told_at_once(file: Path, tmp_path: Path) -> None:
+def test_detectable_mistakes_raise_an_error_at_submission(file: Path, tmp_path: Path) -> None:
     app = Scheduler("http://127.0.0.1:1")
 
     @app.task()
@@ -94,7 +94,7 @@ def test_what_can_be_known_is_told_at_once(file: Path, tmp_path: Path) -> None:
     assert '"outbox":7' in job
 
 
-async def test_a_workflow_says_how_it_can_commit_with_data(app: Scheduler) -> None:
+async def test_a_workflow_refuses_an_outbox_and_names_the_alternative(app: Scheduler) -> None:
     send = app.tasks["send"]
     flow = app.workflow("order")
     flow.add(send)
@@ -136,7 +136,7 @@ async def test_a_relay_in_a_thread_and_the_table_by_the_command_line(
     assert len((await app.client.jobs.list()).items) == 1
 
 
-def test_an_address_that_is_none_is_told_at_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_database_url_is_refused_at_once(capsys: pytest.CaptureFixture[str]) -> None:
     for address in ("shop.db", "oracle://host/shop", "sqlite://", "sqlite:///:memory:"):
         with pytest.raises(ValueError, match=r"write .*shop"):
             Relay(address)
@@ -145,10 +145,10 @@ def test_an_address_that_is_none_is_told_at_once(capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.parametrize("end", ["", "relay.stop(); relay.stop()"])
-async def test_a_program_with_a_relay_in_a_thread_ends_in_peace(
+async def test_a_program_with_a_relay_in_a_thread_exits_cleanly(
     app: Scheduler, file: Path, end: str
 ) -> None:
-    """What it has written last is handed over, and booked."""
+    """The last job is still submitted, and its row is deleted."""
     program = f"""
 import sqlite3
 from quorate import Scheduler
@@ -173,7 +173,7 @@ with sqlite3.connect("{file}") as database:
 
 
 def test_a_model_of_sqlalchemy_makes_the_same_table(file: Path, tmp_path: Path) -> None:
-    """So that Alembic keeps it."""
+    """The model must match the table, so that Alembic keeps the table."""
     sqlalchemy = pytest.importorskip("sqlalchemy")
     from quorate.outbox import outbox_table
 
@@ -198,7 +198,7 @@ def test_a_model_of_sqlalchemy_makes_the_same_table(file: Path, tmp_path: Path) 
     assert shapes[0] == shapes[1]
 
 
-def test_a_list_shows_what_is_no_job_and_says_how_many_wait_if_it_is_cut(
+def test_the_list_shows_invalid_rows_and_the_total_if_it_is_truncated(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     app = Scheduler("http://127.0.0.1:1")
@@ -215,7 +215,8 @@ def test_a_list_shows_what_is_no_job_and_says_how_many_wait_if_it_is_cut(
 async def test_a_cluster_of_an_earlier_release_gets_jobs_one_by_one(
     app: Scheduler, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of a batch that it takes in part while the answer is lost, nobody could tell which part."""
+    """If such a cluster accepted part of a batch and the answer were lost, the relay could not tell
+    which part."""
     sizes: list[int] = []
     request = Transport.request
 

@@ -1,4 +1,4 @@
-"""PostgreSQL and MariaDB, through each driver that an application may have."""
+"""Tests of the outbox on PostgreSQL and MariaDB, through each supported driver."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def awaited(send: Any, driver: str, link: Any) -> None:
 
 
 async def through_drivers(send: Any, database: Database) -> set[str]:
-    """A job through each, and one that is rolled back."""
+    """Commits one job through each driver, and rolls back others. Returns the driver names."""
     at = {"host": database.host, "port": database.port, "user": database.user}
     sqlalchemy = pytest.importorskip("sqlalchemy.ext.asyncio")
     if database.scheme == "postgresql":
@@ -113,7 +113,7 @@ async def emptied(database: Database) -> None:
     looks.close()
 
 
-async def test_relays_rob_each_other_while_others_write(
+async def test_relays_steal_each_others_batches_during_concurrent_writes(
     database: Database, app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(claims, "CLAIM_SECONDS", 0)

@@ -119,7 +119,7 @@ async def test_an_async_session_chooses_the_same(two: Two) -> None:
     assert two.counts() == [2, 0]
 
 
-def test_a_session_that_leaves_the_database_open_is_refused(two: Two) -> None:
+def test_a_session_whose_outbox_database_is_ambiguous_is_refused(two: Two) -> None:
     session = orm.Session(binds={two.other_base: two.other, orm.declarative_base(): two.shop})
     with pytest.raises(TypeError, match=r"several databases.*outbox_table"):
         app.submit_sync("send", 1, outbox=session)

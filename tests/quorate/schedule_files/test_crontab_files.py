@@ -1,4 +1,4 @@
-"""Lines of crontabs as jobs: what cron does with them is what the job says."""
+"""Tests that imported crontab lines become schedules that behave as they did under cron."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ def test_a_users_lines_keep_their_shell_environment_input_and_comment() -> None:
     assert mail.body["tags"] == []
 
 
-def test_a_user_before_the_command_is_the_one_that_a_worker_needs() -> None:
+def test_the_user_column_becomes_a_requirement_on_the_worker() -> None:
     text = "RANDOM_DELAY=5\n-17 * * * *\twww-data\tphp /srv/cron.php\n"
     (line,) = planned(text, users=True)
     assert line.body["payload"]["command"] == "cd; php /srv/cron.php"
-    assert line.body["payload"]["env"]["PATH"].startswith("/usr/bin:/bin:")  # that of cron
-    assert line.mails  # to the user, as nothing says otherwise
+    assert line.body["payload"]["env"]["PATH"].startswith("/usr/bin:/bin:")  # cron's default
+    assert line.mails  # without MAILTO, cron mails the user
     assert not planned('MAILTO=""\n@daily x')[0].mails
     assert (line.body["requires"], line.body["jitter_seconds"]) == ({"user": "www-data"}, 300)
     (line,) = planned(text, users=True, as_worker=True)
@@ -80,13 +80,13 @@ def test_a_user_before_the_command_is_the_one_that_a_worker_needs() -> None:
         "# Of the one above\n",
     ],
 )
-def test_what_is_not_about_a_line_does_not_describe_it(above: str) -> None:
+def test_unrelated_comments_do_not_become_the_description(above: str) -> None:
     bare, described = planned(f"{above}\n0 3 * * * x\n{above}\n## Nightly ##\n0 3 * * * x")
     assert (bare.body["tags"], described.body["tags"]) == ([], ["about:Nightly"])
 
 
 def test_runs_without_a_worker_do_not_pile_up() -> None:
-    """They would all start at once when it comes."""
+    """Otherwise they would all start at once when a worker appears."""
     lines = ["* * * * *", "*/5 3 * * *", "@300", "7 * * * *", "@hourly", "5 */2 * * *"]
     found = planned(
         "\n".join(f"{when} x" for when in [*lines, "5 3 * * *", "~ ~ * * *", "@weekly"])
@@ -95,7 +95,7 @@ def test_runs_without_a_worker_do_not_pile_up() -> None:
     assert minutes == [10] * 3 + [60] * 3 + [1440] * 3
 
 
-def test_a_run_that_flock_would_end_at_once_is_left_out() -> None:
+def test_a_nonblocking_flock_becomes_the_overlap_policy_skip() -> None:
     lines = ("flock -n /l x", "/usr/bin/flock -w 0 /l x", "flock -x --nonblock /l x")
     others = ("flock /l x -n y", "flock -w 60 /l x", "x flock -n /l")
     found = [each.body["overlap"] for each in planned("\n".join(map("@daily {}".format, lines)))]
@@ -124,7 +124,7 @@ def test_a_run_that_flock_would_end_at_once_is_left_out() -> None:
         ("A=0 3 4 5 6 root x", False),
     ],
 )
-def test_what_may_be_a_user_or_a_program_is_asked_for(line: str, says: bool | None) -> None:
+def test_the_user_column_is_detected_or_asked_for(line: str, says: bool | None) -> None:
     if says is None:
         with pytest.raises(ValueError, match=r"line 2: '.*--user-column"):
             has_user_column(f"# x\n{line}\n", {"ann"})
@@ -145,7 +145,7 @@ def test_what_may_be_a_user_or_a_program_is_asked_for(line: str, says: bool | No
         ("0 22-2 * * * x", "22-23,0-2"),
     ],
 )
-def test_what_cannot_be_carried_over_names_the_cure(line: str, why: str) -> None:
+def test_an_unsupported_line_is_refused_with_a_fix(line: str, why: str) -> None:
     (entry,) = read(f"\n{line}", timezone="UTC")
     assert isinstance(entry, Refused)
     assert (entry.line, entry.text, why in entry.why) == (2, line, True)

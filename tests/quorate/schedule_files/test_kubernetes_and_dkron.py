@@ -1,4 +1,4 @@
-"""CronJobs and jobs of Dkron, as their own tools print them."""
+"""Tests the import of Kubernetes CronJobs and Dkron jobs, in the formats that their tools print."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_a_cronjob_keeps_its_time_policies_and_environment() -> None:
     assert [each.line for each in entries] == [4, 33, 36]
     assert any("not as 0" in each for each in entries[0].assumptions)  # type: ignore[union-attr]
     body = plans(entries)["shop:dump"]
-    # A star with a step restricts the day there, so one of both days is enough.
+    # In Kubernetes a star with a step restricts the day, so either day field may match.
     assert (body["schedule"], body["timezone"]) == ("0 3 1-31/2 * 1", "Europe/Berlin")
     assert body["payload"] == {
         "command": ["sh", "-c", "pg_dump -h db > /b/$(date +%F) $(HOST)"],

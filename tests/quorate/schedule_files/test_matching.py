@@ -1,4 +1,4 @@
-"""Random edits of crontabs, read again after each: what runs is what stands there, no more."""
+"""Tests that the active schedules match the crontabs after every random edit and re-import."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FIELDS = ("name", "schedule", "timezone", "payload")
 
 
 def imported(stored: dict[str, ScheduleView], lines: list[str], source: str) -> Counter[str]:
-    """Does what the command does with a cluster, and counts it."""
+    """Applies an import to `stored` as the command would to a cluster, and counts its actions."""
     planned = [each for each in read("\n".join(lines), timezone="UTC") if isinstance(each, Planned)]
     assert len(planned) == sum(not line.startswith(("#", "PATH")) for line in lines)
     done = steps(planned, source, [*stored.values()])
@@ -54,7 +54,7 @@ def edited(rng: Random, lines: list[str]) -> list[str]:
     return lines
 
 
-def test_what_runs_is_what_stands_in_the_files() -> None:
+def test_active_schedules_match_the_files() -> None:
     rng = Random(3)
     for _ in range(60):
         stored: dict[str, ScheduleView] = {}

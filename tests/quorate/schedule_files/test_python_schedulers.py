@@ -1,4 +1,4 @@
-"""Jobs of APScheduler and Celery beat run when those would have run them, however they are read."""
+"""Tests that imported APScheduler and Celery beat jobs keep their run times, from any source."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def scheduler() -> Iterator[Any]:
     found.shutdown()
 
 
-def test_a_job_says_the_same_in_a_program_a_table_and_an_export(scheduler: Any) -> None:
+def test_a_job_is_imported_alike_from_a_scheduler_a_table_and_an_export(scheduler: Any) -> None:
     from quorate.contrib.importers import apscheduler
 
     alive = {each.name: each for each in apscheduler.from_scheduler(scheduler)}
@@ -77,7 +77,7 @@ def test_a_job_says_the_same_in_a_program_a_table_and_an_export(scheduler: Any) 
         assert apscheduler.read_rows(states) == exported
     assert all(isinstance(each, Planned) for each in exported)
     nightly, off, every = (alive[name].body for name in ("nightly", "off", ""))  # type: ignore[union-attr]
-    assert nightly["payload"] == {"day": "mon"}  # its function is known here
+    assert nightly["payload"] == {"day": "mon"}  # the function's signature is known here
     assert {e.name: e.body.get("payload") for e in exported} == {  # type: ignore[union-attr]
         "nightly": "mon", "off": {"day": "fri"}, "": None,
     }  # fmt: skip

@@ -1,4 +1,4 @@
-"""`quorate schedules import`: what a second import does with the schedules of the first one."""
+"""Tests how `quorate schedules import` updates the schedules of an earlier import."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def node(url: str) -> AsyncIterator[Client]:
 
 @pytest.fixture
 def run(url: str, capsys: pytest.CaptureFixture[str]) -> Import:
-    """Imports; the exit code, what became of each line or schedule, and the complaints."""
+    """Runs an import. Returns the exit code, the action for each line or schedule, and stderr."""
 
     async def run(*argv: object) -> tuple[int, dict[str, str], str]:
         words = ["schedules", "import", *map(str, argv), "--json", "--timezone", "UTC"]
@@ -52,7 +52,7 @@ def run(url: str, capsys: pytest.CaptureFixture[str]) -> Import:
 
 
 async def live(client: Client) -> dict[str, str]:
-    """What runs: the command of each id."""
+    """Returns the command of each active schedule, by id."""
     views = await client.schedules.list()
     return {v.schedule_id: v.payload["command"] for v in views if not v.paused}  # type: ignore[index]
 
@@ -71,7 +71,7 @@ async def test_an_edited_line_keeps_its_schedule_and_never_runs_beside_it(
     assert len(first) == 4
     version = (await node.schedules.get(ids["cd; dump --all"])).version
 
-    # Moved, another time, another option, one of two equal ones gone.
+    # Reorder the lines, change a time, change an option, and remove one of two duplicates.
     edited = ["0 3 * * * twice", "0 2 * * * clean -v /tmp", "", "30 1 * * * dump --all"]
     file.write_text("\r\n".join(edited))
     code, done, _ = await run(file)
@@ -85,10 +85,10 @@ async def test_an_edited_line_keeps_its_schedule_and_never_runs_beside_it(
     assert len(now) == 3
     assert (await node.schedules.get(ids["cd; dump --all"])).version > version
 
-    file.write_text("\n".join([*edited, edited[0]]))  # it is back
+    file.write_text("\n".join([*edited, edited[0]]))  # the duplicate is back
     assert (await run(file))[0] == 0
     assert (await live(node)).keys() == first.keys()
-    file.write_text("\n".join(["PATH=/opt/bin", *edited, edited[0]]))  # is a part of all jobs
+    file.write_text("\n".join(["PATH=/opt/bin", *edited, edited[0]]))  # affects every job
     assert set((await run(file))[1].values()) == {"changed"}
     assert (await live(node)).keys() == first.keys()
 
@@ -106,7 +106,7 @@ async def test_an_import_changes_only_what_its_source_has_changed(
     await node.schedules.change(clean, tags=["mine"], catchup="one")
     file.write_text("30 1 * * * dump\n0 2 * * * clean\n")
     assert set((await run(file, "--queue", "web1"))[1].values()) == {"changed"}
-    assert len(await live(node)) == 2  # also the one that no longer said whence it comes
+    assert len(await live(node)) == 2  # including the one that lost its source tag
     view = await node.schedules.get(dump)
     assert (view.schedule, view.calendars) == ("30 1 * * *", ["closed"])
     assert (view.on_holiday, view.max_retries) == ("skip", 4)
@@ -119,7 +119,7 @@ async def test_an_import_changes_only_what_its_source_has_changed(
 async def test_imports_at_the_same_time_do_not_mix(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
-    """Each reads what the one before it has stored."""
+    """Each import reads what the previous one has stored."""
     files = [tmp_path / name for name in "abc"]
     for number, file in enumerate(files):
         file.write_text(f"0 1 * * * same\n{number} 2 * * * /opt/{'xyz'[number] * 20}\n")
@@ -130,7 +130,7 @@ async def test_imports_at_the_same_time_do_not_mix(
 async def test_a_machine_in_another_zone_moves_no_times(
     node: Client, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A crontab names none, and is imported on its machine first, then by a CI."""
+    """A crontab without a time zone is imported on its own machine first, and then by CI."""
     file = tmp_path / "crontab"
     words = ["schedules", "import", str(file), "--nodes", url]
 
@@ -148,7 +148,7 @@ async def test_a_machine_in_another_zone_moves_no_times(
     assert await zones("UTC", "--timezone", "UTC") == (0, {"UTC"})
 
 
-async def test_another_file_stops_nothing_unless_that_is_said(
+async def test_a_different_file_replaces_a_source_only_with_replace(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
     right, wrong = tmp_path / "right", tmp_path / "wrong"
@@ -167,7 +167,7 @@ async def test_another_file_stops_nothing_unless_that_is_said(
 async def test_a_file_on_a_machine_with_a_new_name_runs_nothing_twice(
     node: Client, run: Import, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As runners of a CI have; the file has changed as well."""
+    """The host name changes, as on CI runners, and the file changes too."""
     file = tmp_path / "crontab"
     file.write_text("0 1 * * * dump\n")
     await run(file)
@@ -177,7 +177,7 @@ async def test_a_file_on_a_machine_with_a_new_name_runs_nothing_twice(
         code, _, told = await run(file)
         assert (code, "--source" in told) == (2, True)
     assert len(await live(node)) == 1
-    assert (await run(file, "--queue", "runner-2"))[0] == 0  # of another machine
+    assert (await run(file, "--queue", "runner-2"))[0] == 0  # a separate machine's queue
 
 
 async def test_prune_deletes_what_left_this_file_and_nothing_else(
@@ -202,7 +202,7 @@ async def test_prune_deletes_what_left_this_file_and_nothing_else(
     assert len(await live(node)) == 6
 
 
-async def test_one_bad_line_keeps_all_out_unless_the_others_are_asked_for(
+async def test_one_bad_line_blocks_the_import_unless_invalid_lines_are_skipped(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
     file = tmp_path / "crontab"
@@ -237,7 +237,7 @@ def cronjob(name: str, schedule: str, **spec: Any) -> dict[str, Any]:
     return {"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": name}, "spec": spec}
 
 
-async def test_what_has_a_name_is_known_by_it(node: Client, run: Import, tmp_path: Path) -> None:
+async def test_named_jobs_are_matched_by_name(node: Client, run: Import, tmp_path: Path) -> None:
     file = tmp_path / "jobs.json"
 
     async def told(*jobs: dict[str, Any], flags: Sequence[str] = ()) -> dict[str, str]:
@@ -259,11 +259,11 @@ async def test_what_has_a_name_is_known_by_it(node: Client, run: Import, tmp_pat
     assert (len(views), views["b"].paused) == (3, False)
     assert [view.note for view in views.values() if view.paused] == ["holidays"]  # by hand
     assert await told(*changed, cronjob("b", "0 3 * * *")) == {}
-    # Switched off there, as who has moved does: it goes on here.
+    # Suspending the original, as one does after a migration, does not pause the schedule.
     for jobs in ([changed[0], cronjob("b", "0 2 * * *", suspend=True)], changed):
         assert (await told(*jobs))["b"] == "changed"
         assert not (await node.schedules.get("b")).paused
-    # Another cluster's of the same name is another one, also where both come at once.
+    # A job of the same name from another cluster is a separate schedule, even in the same import.
     east, west = tmp_path / "east", tmp_path / "west"
     for place in (east, west):
         place.write_text(json.dumps(cronjob("c", "4 * * * *")))
@@ -271,13 +271,13 @@ async def test_what_has_a_name_is_known_by_it(node: Client, run: Import, tmp_pat
     west.write_text(json.dumps(cronjob("c", "5 * * * *")))
     assert (await run(east, west))[0] == 0
     assert len(await node.schedules.list()) == 5
-    # What cannot be read has not left its file.
+    # An unreadable entry does not count as removed from its file.
     broken = {**changed[1], "spec": {}}
     assert await told(changed[0], broken, flags=["--skip-invalid"]) == {"a": "as before"}
     assert not (await node.schedules.get("b")).paused
 
 
-async def test_what_the_cluster_refuses_is_not_told_as_done(
+async def test_a_refused_change_is_not_reported_as_done(
     url: str, node: Client, run: Import, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await node.upgrade()
@@ -293,13 +293,13 @@ async def test_what_the_cluster_refuses_is_not_told_as_done(
     assert (code, done, told.count("viewer")) == (1, {}, 1)
     monkeypatch.setattr(
         import_runner, "Lock", lambda *_: nullcontext()
-    )  # as if only schedules were
+    )  # as if the cluster refused only the schedules
     code, done, told = await run(tmp_path / "crontab")
     assert (code, set(done.values()), told.count("viewer")) == (1, {"failed"}, 1)
 
 
-def test_what_ran_once_stays_as_it_is() -> None:
-    """Its time has passed, which is no mistake in a file that is read again."""
+def test_a_finished_one_time_schedule_is_kept() -> None:
+    """Its time has passed, which is not an error when the file is imported again."""
     entry = Planned(text="@at 2020", body={"name": "x", "at": ["2020-01-01T00:00:00Z"]})
     for status, word in (("ended", "keep"), ("pending", None)):
         before = ScheduleView(schedule_id="once", status=status)
@@ -308,7 +308,7 @@ def test_what_ran_once_stays_as_it_is() -> None:
         assert (row.step and row.step.does) == word
 
 
-def test_a_dry_run_counts_in_what_people_have_changed() -> None:
+def test_a_dry_run_includes_manual_changes() -> None:
     before = ScheduleView(
         schedule_id="a", schedule="0 2 * * *", calendars=["closed"], on_holiday="skip"
     )

@@ -87,7 +87,7 @@ def test_numbers_that_would_change_stay_text(
         ("", {"names": ["id", "a"]}, []),
     ],
 )
-def test_files_that_have_one_reading(
+def test_unambiguous_files_are_loaded(
     content: str, options: Any, expected: Any, shop: Shop, tmp_path: Path
 ) -> None:
     assert load(shop, tmp_path, content, **options) == expected

@@ -1,4 +1,4 @@
-"""Loads go on where the last one stopped, whatever befell it: no gaps, and no row twice."""
+"""Tests that a load resumes where the last one stopped, without gaps or duplicate rows."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_load_that_died_goes_on_after_its_last_batch(shop: Shop) -> None:
 
     def dies(row: dict[str, Any]) -> dict[str, Any]:
         if row["id"] == 15:
-            raise ConnectionError("the service is away")  # nothing that the row is to blame for
+            raise ConnectionError("the service is away")  # the row is not at fault
         return row
 
     with pytest.raises(ConnectionError):
@@ -36,7 +36,7 @@ def test_a_load_that_died_goes_on_after_its_last_batch(shop: Shop) -> None:
 
 
 def test_the_newest_load_holds_the_table(shop: Shop) -> None:
-    """An attempt that was taken for dead writes nothing any more."""
+    """An attempt that was presumed dead is fenced off and writes nothing more."""
     shop.sell(range(1, 31))
 
     def overtaken(row: dict[str, Any]) -> dict[str, Any]:
@@ -53,7 +53,7 @@ def test_changed_and_late_rows_are_found_by_their_key(shop: Shop) -> None:
     shop.add((1, 1, "2026-01-01 10:00:00"), (2, 2, "2026-01-01 12:00:00"))
     options: Any = {"by": "at", "key": "id"}
     copy(shop.source, shop.target, **options)
-    # One has changed, one came in the same moment as the last, and one committed an hour late.
+    # One row has changed, one has the cursor's timestamp, and one committed an hour late.
     shop.add((1, 9, "2026-01-01 12:30:00"), (3, 3, "2026-01-01 12:00:00"))
     shop.add((4, 4, "2026-01-01 11:00:00"))
     copy(shop.source, shop.target, **options)
@@ -62,7 +62,7 @@ def test_changed_and_late_rows_are_found_by_their_key(shop: Shop) -> None:
     assert shop.loaded("id, amount") == [(1, 9), (2, 2), (3, 3), (4, 4)]
 
 
-def test_what_could_lose_rows_in_silence_is_refused(shop: Shop) -> None:
+def test_options_that_could_silently_lose_rows_are_refused(shop: Shop) -> None:
     shop.add((1, 5, "2026-01-01 10:00:00"), (2, 5, "2026-01-01 10:00:00"), (3, 6, None))
     with pytest.raises(LoadRefused, match="Some rows have NULL in 'at'"):
         copy(shop.source, shop.target, by="at", key="id")
@@ -98,7 +98,7 @@ def test_another_source_under_an_old_cursor_is_refused(shop: Shop) -> None:
     assert copy(shop.source, shop.target, by="id").written == 3
 
 
-def test_replaced_rows_go_at_once(shop: Shop) -> None:
+def test_replace_swaps_all_rows_atomically(shop: Shop) -> None:
     shop.sell(range(1, 31))
     copy(shop.source, shop.target, replace=True)
     shop.database.execute("DELETE FROM orders WHERE id > 25")
@@ -112,7 +112,7 @@ def test_replaced_rows_go_at_once(shop: Shop) -> None:
     copy(shop.source, shop.target, replace=True, batch=10, transform=sees)
     assert set(seen) == {30}
     assert len(shop.loaded()) == 25
-    with pytest.raises(LoadRefused, match=r"loaded from .* as a whole"):  # it would double them
+    with pytest.raises(LoadRefused, match=r"loaded from .* as a whole"):  # it would duplicate rows
         copy(shop.source, shop.target, by="id")
 
 

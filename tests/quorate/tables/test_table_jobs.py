@@ -1,4 +1,4 @@
-"""In a job, the next attempt goes on with a load where the last one had to end."""
+"""Tests that a load in a job resumes in the next attempt, and stops when it is cancelled."""
 
 from __future__ import annotations
 

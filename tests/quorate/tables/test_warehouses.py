@@ -1,4 +1,4 @@
-"""What each kind of database has of its own, and files as people save them."""
+"""Tests of loads with the types of each database, and with CSV files in common dialects."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def rows_of(path: Path, statement: str) -> list[Any]:
 
 
 def read(file: CSV | Path, folder: Path) -> list[Any]:
-    """By way of a new table."""
+    """Loads a file into a fresh DuckDB table, and returns its rows."""
     source = file if isinstance(file, CSV) else str(file)
     copy(source, f"duckdb:///{folder}/read.db#rows", replace=True)
     return rows_of(folder / "read.db", "FROM rows")
@@ -76,7 +76,7 @@ def test_rows_of_a_warehouse_are_updated_by_their_key(shop: Shop, tmp_path: Path
 def test_a_load_that_takes_over_waits_for_the_batch_that_is_written(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or it would go on from a cursor that is about to change, and double the rows."""
+    """Otherwise the new load would resume from a stale cursor and duplicate rows."""
     monkeypatch.setattr(writing, "TRIES", 1)
     address = f"duckdb:///{tmp_path}/warehouse.db"
     with closing(open_store(address, creates=True)) as older, closing(open_store(address)) as newer:
@@ -129,7 +129,7 @@ def test_the_time_24_00_is_copied_exactly_or_refused(postgresql: Database, tmp_p
             copy(f"{postgresql.url}#shifts", f"duckdb:///{tmp_path}/w.db#shifts", **options)
 
 
-def test_files_appear_whole(shop: Shop, tmp_path: Path) -> None:
+def test_a_target_file_appears_atomically(shop: Shop, tmp_path: Path) -> None:
     shop.sell(range(1, 31))
     for name in ("orders.parquet", "orders.csv", "orders.csv.gz"):
         path = tmp_path / name
@@ -178,13 +178,13 @@ def test_csv_that_can_be_read_in_two_ways(tmp_path: Path) -> None:
     path.write_text("Sales of May,,\nid,name,price\n1,Ann,2\n")
     with pytest.raises(LoadRefused, match="skip=1"):
         read(path, tmp_path)
-    # Numbers with a zero in front, and days whose order nobody knows, stay text.
+    # Numbers with a leading zero and dates with an ambiguous order stay text.
     path.write_text("zip,day,iso\n01234,01/02/2026,2026-02-01\n50667,03/02/2026,\n")
     assert read(path, tmp_path)[0][:2] == ("01234", "01/02/2026")
 
 
 def test_files_go_into_a_warehouse_and_back_without_python(shop: Shop, tmp_path: Path) -> None:
-    """Or by way of Python, where the table asks for other types."""
+    """The rows pass through Python only if the table needs other types."""
     shop.sell(range(1, 31))
     copy(shop.source, str(tmp_path / "a.csv"))
     warehouse = f"duckdb:///{tmp_path}/warehouse.db#orders"
@@ -196,7 +196,7 @@ def test_files_go_into_a_warehouse_and_back_without_python(shop: Shop, tmp_path:
     with closing(duckdb.connect(str(tmp_path / "warehouse.db"))) as connection:
         connection.execute("ALTER TABLE orders ALTER amount TYPE DECIMAL(9, 1)")
     done = copy(str(tmp_path / "a.csv"), warehouse, replace=True)
-    assert (done.written, done.rejected) == (15, 15)  # a quarter needs two places
+    assert (done.written, done.rejected) == (15, 15)  # 0.25 needs two decimal places
 
 
 def test_what_a_dead_load_left_beside_a_file_is_removed(shop: Shop, tmp_path: Path) -> None:
