@@ -1,7 +1,8 @@
-"""Whoever sends keeps a smaller bound than whoever receives, or a message is refused for ever.
+"""Tests that each sender's size limit is within its receiver's limit. Otherwise a message could be
+refused forever.
 
-Each pair of the two is a row here; bounds in bytes. A text counts with four bytes a character.
-"""
+`PAIRS` holds (sender's limit, receiver's limit), mostly in bytes. A character counts as
+four bytes."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ from quorate.worker import websocket_link as stream
 
 SETTINGS = Settings()
 TEXT = 4
-ATTEMPT, NAME = 15, from_worker.LABEL_CHARACTERS_MAX + 2  # packed, at most
+ATTEMPT, NAME = 15, from_worker.LABEL_CHARACTERS_MAX + 2  # Maximum packed sizes.
 RESULT = large_output_store.OUTPUT_BYTES_MAX + TEXT * (
     context.LOG_BYTES_MAX + exception_reports.MESSAGE_CHARS_MAX
 )

@@ -1,4 +1,4 @@
-"""What a power failure leaves of the files that somebody was told are written."""
+"""Tests that files survive a power failure once they have been reported as written."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from quorate.utils.atomic_files import NewFile, sync_folder
 
 
 class Disk:
-    """Remembers of each file and folder what was in it when it was last synced."""
+    """Records the contents of each file and folder at the time of its last sync."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._names: dict[int, dict[str, int]] = {}  # by inode
@@ -46,7 +46,7 @@ class Disk:
         return noted
 
     def left_of(self, path: Path, root: Path) -> bytes | None:
-        """What is at `path` after a power failure, if `root` was there before all of it."""
+        """Returns the contents of `path` after a power failure, assuming that `root` survives."""
         inode: int | None = root.stat().st_ino
         for part in path.relative_to(root).parts:
             inode = self._names.get(inode or 0, {}).get(part)
@@ -68,7 +68,7 @@ def empty_backup() -> bytes:
         return out.getvalue()
 
 
-async def test_a_backup_is_there_once_it_is_reported(
+async def test_a_saved_backup_is_durable(
     disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = empty_backup()
@@ -84,7 +84,7 @@ async def test_a_backup_is_there_once_it_is_reported(
     assert [path.name for path in tmp_path.iterdir()] == ["x.tar"]
 
 
-async def test_a_backup_on_the_address_of_a_folder_is_there(disk: Disk, tmp_path: Path) -> None:
+async def test_a_backup_uploaded_to_a_file_url_is_durable(disk: Disk, tmp_path: Path) -> None:
     source, target = tmp_path / "from", tmp_path / "to"
     source.write_bytes(b"abc")
     async with aiohttp.ClientSession() as session:
@@ -93,7 +93,7 @@ async def test_a_backup_on_the_address_of_a_folder_is_there(disk: Disk, tmp_path
     assert target.stat().st_mode & 0o777 == 0o600
 
 
-async def test_a_debug_bundle_is_there(disk: Disk, tmp_path: Path) -> None:
+async def test_a_debug_bundle_is_durable(disk: Disk, tmp_path: Path) -> None:
     transport = Transport(["http://127.0.0.1:1"])
     await DebugBundles(transport).save(tmp_path / "bundle.tgz")
     await transport.close()
@@ -101,32 +101,32 @@ async def test_a_debug_bundle_is_there(disk: Disk, tmp_path: Path) -> None:
     assert left == (tmp_path / "bundle.tgz").read_bytes()
 
 
-def test_the_key_of_an_authority_is_there(disk: Disk, tmp_path: Path) -> None:
+def test_the_key_of_a_certificate_authority_is_durable(disk: Disk, tmp_path: Path) -> None:
     folder = tmp_path / "new" / "tls"
     assert main(["tls", "ca", "--out", str(folder)]) == 0
     for name in ("ca.key", "ca.crt"):
         assert disk.left_of(folder / name, tmp_path) == (folder / name).read_bytes() != b""
 
 
-def test_kept_log_is_there_in_the_first_folder_of_a_cluster(disk: Disk, tmp_path: Path) -> None:
+def test_the_log_archive_is_durable_in_a_new_folder(disk: Disk, tmp_path: Path) -> None:
     kept = LogArchiveWriter(tmp_path / "backups" / "c1", "0" * 16)
     kept.append([(5, 1, b"entry")])
     (path,) = (tmp_path / "backups" / "c1").iterdir()
     left = disk.left_of(path, tmp_path)
-    assert left.endswith(b"entry")  # the mark behind it, which says that it is synced, may be lost
+    assert left.endswith(b"entry")  # The sync marker after the entry may be lost.
     assert path.read_bytes().startswith(left)
     kept.close()
     assert list(read_entries(path)) == [(5, 1, b"entry")]
 
 
-def test_a_folder_that_a_killed_process_made_is_there(disk: Disk, tmp_path: Path) -> None:
+def test_a_folder_that_a_killed_process_created_becomes_durable(disk: Disk, tmp_path: Path) -> None:
     backup_folder = BackupFolder(tmp_path, "c1")
     backup_folder.folder.mkdir()
     backup_folder.put_mark(b"ours")
     assert disk.left_of(backup_folder.folder / "life.json", tmp_path) == b"ours"
 
 
-def test_what_is_sent_to_another_folder_is_there(disk: Disk, tmp_path: Path) -> None:
+def test_a_file_put_into_a_local_backup_store_is_durable(disk: Disk, tmp_path: Path) -> None:
     (tmp_path / "full").write_bytes(b"abc")
     Store(f"file://{tmp_path}/second/c1").put(tmp_path / "full", "full")
     assert disk.left_of(tmp_path / "second" / "c1" / "full", tmp_path) == b"abc"

@@ -1,4 +1,4 @@
-"""The setting `fast_paths` on real nodes, with real sockets and threads."""
+"""Tests the setting `fast_paths` on real nodes, with real sockets and threads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members with and without the faster library read the same journals, frames and histories."""
+"""Tests that `fast_zlib` and the standard zlib are compatible, so that nodes may use either."""
 
 import zlib
 from collections.abc import Callable

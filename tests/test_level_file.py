@@ -1,4 +1,4 @@
-"""The note in the data folder: an older release is turned away before it has read anything."""
+"""Tests the feature-level file, which keeps an older release from reading a newer data folder."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_a_folder_remembers_its_level(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("was", ["used by a release without levels", "joining"])
-def test_only_a_new_folder_of_a_new_cluster_is_born(tmp_path: Path, was: str) -> None:
+def test_only_a_new_folder_of_a_new_cluster_has_a_birth_level(tmp_path: Path, was: str) -> None:
     if was != "joining":
         (tmp_path / "journal").mkdir()
     mark = LevelFile(tmp_path, 4)
@@ -35,13 +35,13 @@ def test_only_a_new_folder_of_a_new_cluster_is_born(tmp_path: Path, was: str) ->
     assert again.support(0).born == 0
 
 
-def test_a_note_that_cannot_be_read_says_what_to_do(tmp_path: Path) -> None:
+def test_an_unreadable_level_file_says_what_to_do(tmp_path: Path) -> None:
     (tmp_path / FILE).write_text("{")
     with pytest.raises(LevelError, match="move it away"):
         LevelFile(tmp_path, 4).read(joins=False)
 
 
-def test_a_note_that_cannot_be_written_does_not_stop_the_node(
+def test_an_unwritable_level_file_does_not_stop_the_node(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     mark = LevelFile(tmp_path / "nowhere", 4)
@@ -49,8 +49,8 @@ def test_a_note_that_cannot_be_written_does_not_stop_the_node(
     assert "cannot be written" in caplog.text
 
 
-def test_a_flipped_bit_is_told_from_a_later_level(tmp_path: Path) -> None:
-    """Whichever it is: the note is read as it was written, or its file is named with the cure."""
+def test_a_flipped_bit_is_not_mistaken_for_a_later_level(tmp_path: Path) -> None:
+    """Whichever bit flips, the file is read correctly or the error names it and the fix."""
     mark = LevelFile(tmp_path, 5)
     mark.read(joins=False)
     mark.record_level(5)
@@ -69,7 +69,7 @@ def test_a_flipped_bit_is_told_from_a_later_level(tmp_path: Path) -> None:
             assert (again._contents.level, again.support(0).born) == (5, 5)
 
 
-def test_a_note_without_a_sum_is_read_and_doubted(tmp_path: Path) -> None:
+def test_a_file_without_a_checksum_is_read_but_named_in_errors(tmp_path: Path) -> None:
     (tmp_path / FILE).write_text('{"level":3,"born":3}')
     mark = LevelFile(tmp_path, 5)
     mark.read(joins=False)

@@ -1,4 +1,5 @@
-"""A node that must not use a folder opens nothing in it: its history would be changed by that."""
+"""Tests a node's startup checks. A node that must not use a data folder opens nothing in it,
+because opening the history would change it."""
 
 from __future__ import annotations
 
@@ -50,8 +51,8 @@ async def test_a_folder_in_use_is_left_alone(tmp_path: Path) -> None:
     owner.close()
 
 
-async def test_a_node_that_has_just_started_tells_no_stall(tmp_path: Path) -> None:
-    """Its own start stood in the metric for as long as it lived, and hid what came later."""
+async def test_startup_is_not_counted_as_a_stall(tmp_path: Path) -> None:
+    """Otherwise the slow start would stay in the metric forever, and hide later stalls."""
     http, raft = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     watched: list[bool] = []
     node = Node(
@@ -64,7 +65,7 @@ async def test_a_node_that_has_just_started_tells_no_stall(tmp_path: Path) -> No
 
 
 class HostIsDown(MemoryFileSystem):  # type: ignore[misc]
-    """Connects when it is made, as the one for sftp:// does."""
+    """A file system that connects in its constructor, like the one for sftp://, and times out."""
 
     cachable = False
 

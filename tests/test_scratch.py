@@ -1,4 +1,4 @@
-"""Scratch files return what was written, say when they cannot, and give their space back."""
+"""Tests that scratch files return what was written, report damage and release their space."""
 
 from __future__ import annotations
 

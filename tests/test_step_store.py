@@ -1,4 +1,4 @@
-"""A replica whose step results are on disk equals one that has them in memory."""
+"""Tests that a replica with its step results on disk equals one that has them in memory."""
 
 from __future__ import annotations
 
@@ -247,7 +247,7 @@ async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
     await replicas.store.idle()
 
 
-async def test_turns_pass_on_and_end_before_the_limits_of_the_machine(
+async def test_permits_pass_on_and_stop_before_the_state_machines_limits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.actors.durable_step_backpressure.PERMITS_MAX", 1)

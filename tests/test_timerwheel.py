@@ -1,4 +1,4 @@
-"""The wheel against a sorted list, and by hand where levels and slots meet."""
+"""Tests the timer wheel against a sorted list, and with examples at level and slot boundaries."""
 
 import gc
 import random

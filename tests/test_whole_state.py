@@ -1,4 +1,4 @@
-"""Who looks through the whole state never sees it while an entry is booked in part."""
+"""Tests that code that scans the whole state never sees a partly applied log entry."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ UNLIKE = SubmitJobs([JobGroup(JobSpec("ab"[n % 2]), [b"{}"]) for n in range(2_00
 LONG = encode_batch(Batch(1, 1_000, [UNLIKE]))
 
 
-async def test_the_next_entry_may_begin_before_a_waiter_has_his_turn() -> None:
-    """Stored payloads are deleted if such a look finds no job that has them."""
+async def test_a_waiter_keeps_waiting_if_the_next_entry_begins_before_it_resumes() -> None:
+    """A wrong scan loses data: a stored payload is deleted if no job is found that uses it."""
     config = ConsensusConfig("a:1", "a:1", (), Path("/nowhere"))
     raft = RaftState(config, SystemClock(), "a", cast(Any, lambda *_: None))
     first, second = raft.apply_in_steps(LONG, 2), raft.apply_in_steps(LONG, 3)

@@ -1,4 +1,4 @@
-"""What a job is for and needs, as people type it."""
+"""Tests the CLI flags for a job's limit keys, costs, resources and required worker labels."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def test_needs_are_given_at_submission_and_changed_afterwards(
             assert cure in capsys.readouterr().err
 
 
-def test_a_second_value_for_a_name_is_not_dropped_in_silence(
+def test_two_values_for_the_same_label_are_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def parsed(*flags: str) -> object:

@@ -1,4 +1,4 @@
-"""`quorate node` is the server itself: its settings, its process, its exit codes."""
+"""Tests that `quorate node` runs the server, with the server's settings and exit codes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def may_unshare() -> bool:
 async def start(
     folder: Path, *words: str, before: tuple[str, ...] = ()
 ) -> asyncio.subprocess.Process:
-    """`quorate words`, in a folder with a module that has the name of the server's."""
+    """Starts `quorate` with `words` in a folder whose `cluster.py` must not shadow the server."""
     (folder / "cluster.py").write_text("raise SystemExit('the wrong module')")
     return await asyncio.create_subprocess_exec(
         *before, sys.executable, "-P", "-m", "quorate", *words,
@@ -35,7 +35,7 @@ async def start(
     )  # fmt: skip
 
 
-async def test_wrong_settings_are_its_own_exit_code(tmp_path: Path) -> None:
+async def test_invalid_settings_exit_with_code_2(tmp_path: Path) -> None:
     process = await start(tmp_path, "node", "--http", "nowhere")
     _, said = await process.communicate()
     assert process.returncode == 2 and b"http = 'nowhere'" in said
@@ -48,7 +48,7 @@ async def test_backups_are_read_by_the_server_of_this_installation(tmp_path: Pat
 
 
 @pytest.mark.parametrize("is_first", [False, True], ids=["a process", "process 1"])
-async def test_it_serves_until_it_is_told_to_stop(tmp_path: Path, is_first: bool) -> None:
+async def test_a_node_serves_until_sigterm(tmp_path: Path, is_first: bool) -> None:
     if is_first and not may_unshare():
         pytest.skip("needs root and unshare, for a process 1 of its own")
     before = ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child") if is_first else ()

@@ -1,4 +1,5 @@
-"""Commands on several things: all are gone through, and each that fails is named."""
+"""Tests assorted CLI commands, mainly those that act on several items. Such a command processes
+every item and reports each one that fails."""
 
 from __future__ import annotations
 
@@ -32,7 +33,7 @@ async def url() -> AsyncIterator[str]:
 
 @pytest.fixture
 def cli(url: str, capsys: pytest.CaptureFixture[str]) -> Cli:
-    """Runs one command in a thread: exit code, rows of its output, what it complained of."""
+    """Runs one command in a thread, and returns its exit code, its JSON rows and its stderr."""
 
     async def run(*argv: str) -> tuple[int, list[Any], str]:
         code = await asyncio.to_thread(main, [*argv, "--json", "--nodes", url])
@@ -54,7 +55,7 @@ async def test_jobs_behind_an_unknown_one_are_cancelled_too(url: str, cli: Cli) 
         assert f"quorate: job {first}: " in err
 
 
-async def test_people_see_how_many_jobs_they_cancel_before_they_do(
+async def test_bulk_cancellation_shows_the_count_and_can_be_aborted(
     url: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for stream in (sys.stdin, sys.stdout):
@@ -95,7 +96,7 @@ async def test_people_see_how_many_jobs_they_cancel_before_they_do(
         assert await run(*purge, "--yes") == (0, "cancelled 0 jobs of queue q\n")
 
 
-async def test_people_hear_at_once_that_their_job_waits_for_somebody(
+async def test_submit_tells_a_terminal_why_the_job_cannot_start(
     url: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -114,7 +115,7 @@ async def test_people_hear_at_once_that_their_job_waits_for_somebody(
 
 @pytest.mark.parametrize("verb", ["cancel", "retry"])
 async def test_a_filter_without_a_value_does_not_mean_all(url: str, cli: Cli, verb: str) -> None:
-    """A shell leaves it of a variable that is not set."""
+    """An unset shell variable expands to such an empty value."""
     async with Client(url) as client:
         job = await client.submit("t", queue="q")
         code, rows, err = await cli("jobs", verb, "--queue", "", "--name", "t")
@@ -123,12 +124,12 @@ async def test_a_filter_without_a_value_does_not_mean_all(url: str, cli: Cli, ve
         assert await job.status() == "pending"
 
 
-async def test_a_key_for_no_queue_is_not_one_for_all(cli: Cli) -> None:
+async def test_an_api_key_with_an_empty_queue_list_is_refused(cli: Cli) -> None:
     code, rows, err = await cli("access", "create", "ci", "--role", "worker", "--queues", "")
     assert (code, rows, "--queues has an empty name" in err) == (2, [], True)
 
 
-async def test_without_a_cluster_the_first_one_ends_it(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_an_outage_skips_the_remaining_ids(capsys: pytest.CaptureFixture[str]) -> None:
     nowhere = ("--nodes", "http://127.0.0.1:1", "--retry-seconds", "0.1")
     assert await asyncio.to_thread(main, ["jobs", "cancel", "1", "2", "3", *nowhere]) == 1
     err = capsys.readouterr().err
@@ -137,7 +138,7 @@ async def test_without_a_cluster_the_first_one_ends_it(capsys: pytest.CaptureFix
 
 
 @pytest.mark.parametrize("verb", ["replay", "purge"])
-async def test_dead_letters_that_are_none_are_named(cli: Cli, verb: str) -> None:
+async def test_unknown_dead_letters_are_reported(cli: Cli, verb: str) -> None:
     code, rows, err = await cli("dlq", verb, "9999", "x")
     assert (code, rows[0]["count"], err.count("\n")) == (1, 0, 2)
     assert "quorate: job 9999: " in err
@@ -179,7 +180,7 @@ async def test_a_file_with_a_bad_schedule_changes_nothing(
         assert await client.schedules.list() == []
 
 
-async def test_what_only_storing_refuses_is_named_and_the_others_applied(
+async def test_a_schedule_refused_when_stored_does_not_block_the_others(
     cli: Cli, tmp_path: Path
 ) -> None:
     noted = {"id": "b", **DAILY, "note": "a note without a pause"}
@@ -201,7 +202,7 @@ async def test_a_stored_schedule_whose_time_has_passed_may_stand_in_the_file(
     assert (code, [row["outcome"] for row in rows], err) == (0, ["unchanged", "unchanged"], "")
 
 
-async def test_an_id_stands_once_in_a_file(
+async def test_a_duplicate_id_in_a_file_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = schedules(tmp_path / "s.json", {"id": "a", **DAILY}, {"id": "a", **DAILY})
@@ -220,7 +221,7 @@ async def test_an_entry_without_an_id_is_named(
     assert capsys.readouterr().err == f"quorate: {file}: schedule 1 (a) has no `name`\n"
 
 
-async def test_what_is_not_named_stays(url: str, cli: Cli) -> None:
+async def test_changing_one_setting_keeps_the_others(url: str, cli: Cli) -> None:
     async with Client(url) as client:
         await client.upgrade()
     await cli("access", "quotas", "red", "--jobs", "50", "--bytes", "5MB")
@@ -257,7 +258,7 @@ async def test_times_are_taken_as_previews_print_them(cli: Cli) -> None:
     assert (await cli("schedules", "runs", "x", "--nominal", local[0])) == (0, [], "")
 
 
-def test_what_is_told_beside_a_definition_is_known() -> None:
+def test_answered_lists_exactly_the_response_only_fields_of_a_schedule() -> None:
     answered, asked = (
         {field.encode_name for field in fields(kind)} for kind in (ScheduleView, ScheduleRequest)
     )
@@ -265,7 +266,7 @@ def test_what_is_told_beside_a_definition_is_known() -> None:
 
 
 async def test_schedules_that_were_listed_can_be_applied(cli: Cli, tmp_path: Path) -> None:
-    """Here, or to another cluster."""
+    """The output of `schedules list` is valid input for `schedules apply --file`."""
     cron = ("--cron", "0 9 * * *", "--window", "22:00-06:00", "--start-at", "2030-01-01T00:00:00Z")
     await cli("schedules", "apply", "one", "t", *cron, "--payload", '{"x": null}', "--tag", "a")
     await cli("schedules", "apply", "two", "t", "--every", "10m", "--jitter", "5s")

@@ -1,4 +1,4 @@
-"""`--help` of every command loads nothing that takes long."""
+"""Tests that the `--help` of a command imports no slow modules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client: coalescing, retries that submit once, errors as classes."""
+"""Tests the client: request coalescing, idempotent retries and exception classes."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def test_concurrent_submissions_share_requests(
 
 
 @simulation()
-async def test_a_lone_submission_leaves_at_once_and_later_ones_gather(
+async def test_a_single_submission_is_sent_at_once_and_later_ones_are_batched(
     cluster: ObservedCluster, app: Scheduler
 ) -> None:
     first = asyncio.ensure_future(app.submit("simulate"))
@@ -112,7 +112,7 @@ async def test_submit_many_is_one_round_trip(cluster: ObservedCluster, app: Sche
 
 
 @simulation()
-async def test_a_lost_answer_is_asked_again_and_submits_once(
+async def test_a_retry_after_a_lost_response_submits_once(
     cluster: ObservedCluster, app: Scheduler
 ) -> None:
     cluster.lose_answers = 1
@@ -138,7 +138,7 @@ async def test_a_shared_request_whose_answer_is_lost_submits_each_job_once(
 
 
 @simulation()
-async def test_a_caller_that_gives_up_takes_only_its_own_job_along(
+async def test_a_cancelled_caller_withdraws_only_its_own_job(
     cluster: ObservedCluster, app: Scheduler
 ) -> None:
     first = asyncio.ensure_future(app.submit("simulate"))
@@ -181,7 +181,7 @@ async def test_the_client_moves_on_when_a_node_is_down(
 
 @simulation(nodes=3)
 async def test_the_client_asks_the_leader_itself(cluster: ObservedCluster, app: Scheduler) -> None:
-    """The others would only pass it on."""
+    """A follower would only forward the request."""
     await cluster.move_leader(2)
     for _ in range(2):
         await app.submit("simulate")
@@ -195,7 +195,7 @@ async def test_the_client_asks_the_leader_itself(cluster: ObservedCluster, app: 
 async def test_a_leader_out_of_reach_is_not_asked_again_and_again(
     cluster: ObservedCluster, app: Scheduler
 ) -> None:
-    """It may lead and yet not answer this client."""
+    """A node can be the leader and still be unreachable for this client."""
     await app.submit("simulate")
     cluster.hide(0)
     for _ in range(3):
@@ -223,7 +223,7 @@ async def test_a_silent_leader_is_avoided_for_longer_each_time(
 
 @simulation(nodes=3)
 async def test_an_unknown_address_of_the_leader_is_not_used(cluster: ObservedCluster) -> None:
-    """Nodes may know each other by names that mean nothing here."""
+    """The nodes may know each other by addresses that the client cannot reach."""
     await cluster.move_leader(2)
     async with Client(cluster.urls[:2]) as client:
         for _ in range(3):
@@ -232,7 +232,7 @@ async def test_an_unknown_address_of_the_leader_is_not_used(cluster: ObservedClu
 
 
 @simulation()
-async def test_patience_has_an_end(cluster: ObservedCluster) -> None:
+async def test_retries_end_after_retry_seconds(cluster: ObservedCluster) -> None:
     cluster.refuse = ["no_quorum"] * 100
     async with Client(cluster.urls, retry_seconds=0.2) as client:
         with pytest.raises(Unavailable):
@@ -244,10 +244,10 @@ async def test_patience_has_an_end(cluster: ObservedCluster) -> None:
 
 
 @simulation()
-async def test_a_lost_answer_is_told_whatever_the_tries_after_it_say(
+async def test_an_unknown_outcome_is_reported_despite_later_refusals(
     cluster: ObservedCluster,
 ) -> None:
-    """The job may exist: nobody should read "nothing was applied" and submit it once more."""
+    """The job may exist, so the error must not say "nothing was applied" and invite a duplicate."""
     async with Client(cluster.urls, retry_seconds=0.2) as client:
         cluster.refuse = ["outcome_unknown"] + ["no_quorum"] * 100
         with pytest.raises(OutcomeUnknown):
@@ -255,7 +255,7 @@ async def test_a_lost_answer_is_told_whatever_the_tries_after_it_say(
 
 
 @simulation()
-async def test_what_must_not_be_done_twice_is_not_repeated(cluster: ObservedCluster) -> None:
+async def test_a_non_idempotent_request_is_not_retried(cluster: ObservedCluster) -> None:
     async with Client(cluster.urls, retry_seconds=5) as client:
         cluster.refuse = ["outcome_unknown"]
         with pytest.raises(Unavailable) as caught:
@@ -264,7 +264,7 @@ async def test_what_must_not_be_done_twice_is_not_repeated(cluster: ObservedClus
     assert len(cluster.requests) == 1
 
 
-def test_one_odd_number_does_not_hide_a_page() -> None:
+def test_a_number_that_overflows_does_not_break_a_page() -> None:
     page = read(b'{"items":[{"job_id":"1","payload":1e999},{"job_id":"2"}]}', Page[JobView])
     assert [item.job_id for item in page.items] == ["1", "2"]
     assert page.items[0].payload == float("inf")
@@ -291,13 +291,13 @@ def test_a_node_that_does_not_know_the_request_is_to_be_upgraded(status: int, co
     assert "the path /v1: leave that out" in str(error_from_problem(status, problem))
 
 
-def test_one_text_is_no_list_of_tags() -> None:
+def test_a_string_is_refused_as_tags() -> None:
     with pytest.raises(TypeError, match=r"write \['abc'\]"):
         job_request("t", None, {"tags": "abc"})
 
 
 @simulation()
-async def test_refusals_are_classes(cluster: ObservedCluster, app: Scheduler) -> None:
+async def test_refusals_raise_specific_errors(cluster: ObservedCluster, app: Scheduler) -> None:
     cluster.refuse = ["queue_full"]
     with pytest.raises(QueueFull) as caught:
         await app.submit("simulate")
@@ -381,7 +381,7 @@ async def test_lists_are_paged(cluster: ObservedCluster, app: Scheduler) -> None
 
 
 @simulation()
-async def test_every_read_takes_a_level(cluster: ObservedCluster, app: Scheduler) -> None:
+async def test_every_read_takes_a_consistency(cluster: ObservedCluster, app: Scheduler) -> None:
     client = app.client
     handle = await client.submit("simulate")
     cluster.requests.clear()
@@ -401,7 +401,7 @@ async def test_every_read_takes_a_level(cluster: ObservedCluster, app: Scheduler
     ]  # fmt: skip
 
 
-async def test_a_client_has_a_level_of_its_own(observed: ObservedNode) -> None:
+async def test_a_client_has_a_default_consistency_level(observed: ObservedNode) -> None:
     def work() -> None:
         with SyncClient(observed.urls, retry_seconds=5, consistency="linearizable") as client:
             handle = client.submit("simulate")

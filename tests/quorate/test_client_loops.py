@@ -1,4 +1,4 @@
-"""One client on many event loops, and how long it is patient."""
+"""Tests one client on several event loops, and how long a client retries."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_eight_threads_with_a_loop_each_share_a_client(
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-def test_what_belongs_to_a_closed_loop_is_retired_by_the_next() -> None:
+def test_the_next_loop_retires_the_resources_of_a_closed_loop() -> None:
     retired: list[int] = []
     numbers = iter(range(10))
     owned = PerLoop(lambda: next(numbers), retired.append)
@@ -60,7 +60,7 @@ def test_what_belongs_to_a_closed_loop_is_retired_by_the_next() -> None:
 async def test_calls_that_wait_for_an_absent_cluster_end_as_unavailable_when_the_client_closes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A web service that stops answers them as it does whenever the cluster is away."""
+    """A web service that shuts down can then handle these calls like any outage of the cluster."""
     client = Client("http://127.0.0.1:1", retry_seconds=600)
     crowd = [client.handle("1").wait() for _ in range(LONG_POLLS_MAX + 1)]
 
@@ -77,14 +77,14 @@ async def test_calls_that_wait_for_an_absent_cluster_end_as_unavailable_when_the
     for error in await waiting:
         assert isinstance(error, Unavailable), repr(error)
         assert "closed" in str(error)
-    with pytest.raises(ClientClosed) as late:  # a loop that tries again has to end
+    with pytest.raises(ClientClosed) as late:  # Not `Unavailable`, so that a retry loop ends.
         await client.submit("simulate")
     assert not isinstance(late.value, Unavailable)
     assert caplog.records == []
 
 
 class Silence(Transport):
-    """To nodes that accept connections and never answer, on a clock that costs no time."""
+    """A transport whose nodes accept connections and never answer. Use it with virtual time."""
 
     def __init__(
         self, retry_seconds: float, *, first: _Failure | None = None, try_seconds: float = 600.0
@@ -118,7 +118,7 @@ def test_a_silent_cluster_costs_no_more_than_retry_seconds(retry_seconds: float)
 
 
 @pytest.mark.parametrize("try_seconds", [0.01, 10.0])
-def test_submissions_that_wait_for_each_other_are_as_patient_as_a_lone_one(
+def test_queued_submissions_retry_as_long_as_a_single_one(
     try_seconds: float,
 ) -> None:
     async def submit(client: Client, after_seconds: float) -> float:
@@ -139,12 +139,12 @@ def test_submissions_that_wait_for_each_other_are_as_patient_as_a_lone_one(
     assert 8 <= min(seconds) <= max(seconds) <= 12
 
 
-def test_what_a_node_holds_on_purpose_comes_on_top() -> None:
+def test_the_time_of_a_long_poll_is_added_to_retry_seconds() -> None:
     assert 35 <= run_virtual(seconds_of(Silence(10), answer_seconds=35)) <= 45
 
 
 class Outage(Transport):
-    """To a node that holds a request for 19 s, dies, and is back after so many seconds."""
+    """A transport whose node holds a request for 19 s, dies, and returns after `away_seconds`."""
 
     def __init__(self, retry_seconds: float | None, away_seconds: float, status: int) -> None:
         super().__init__("http://127.0.0.1:1", retry_seconds=retry_seconds)
@@ -165,10 +165,10 @@ class Outage(Transport):
 
 @pytest.mark.parametrize("status", [0, 503])  # the asked node has died, or the leader behind it
 @pytest.mark.parametrize(("retry_seconds", "away_seconds"), [(2, 0.5), (10, 5), (None, 20)])
-def test_who_has_waited_for_a_job_is_as_patient_with_an_outage_as_others(
+def test_an_outage_during_a_long_poll_gets_the_full_retry_time(
     retry_seconds: float | None, away_seconds: float, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Other tests may have left this process looking like a web server, which is less patient.
+    # Other tests may have made this process look like a web server, whose clients give up sooner.
     monkeypatch.setattr(
         "quorate.clients.connection.default_retry_duration.is_in_web_server", lambda: False
     )
@@ -177,7 +177,7 @@ def test_who_has_waited_for_a_job_is_as_patient_with_an_outage_as_others(
     assert run_virtual(seconds_of(long, answer_seconds=30)) <= 19 + long.effective_retry_seconds
 
 
-def test_a_refusal_is_told_rather_than_the_silence_after_it() -> None:
+def test_a_refusal_is_reported_rather_than_a_later_timeout() -> None:
     refused = _Failure(
         Unavailable("no quorum; nothing was applied", status=503), may_have_applied=False
     )

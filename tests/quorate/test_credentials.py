@@ -1,4 +1,4 @@
-"""Where clients and workers take their key from, and whom they show it."""
+"""Tests where clients and workers read their API key from, and which hosts they send it to."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def bare(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def test_an_argument_goes_before_the_variable_and_that_before_the_file(
+def test_the_argument_overrides_the_variable_which_overrides_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert Credentials().key() is None
@@ -63,7 +63,7 @@ def test_a_file_is_read_however_it_was_saved(
 
 
 @pytest.mark.parametrize("content", [b"", b"two words", "schlüssel".encode(), b"\xff\xfe\x00"])
-def test_what_is_no_key_is_refused_before_anything_is_asked(
+def test_an_invalid_key_file_is_refused_before_any_request(
     content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "key"
@@ -76,7 +76,7 @@ def test_what_is_no_key_is_refused_before_anything_is_asked(
 
 
 @pytest.mark.usefixtures("no_pauses")
-async def test_the_key_is_shown_to_nodes_and_to_nobody_they_send_it_to() -> None:
+async def test_the_key_is_sent_to_nodes_but_not_to_a_redirect_target() -> None:
     seen: list[Any] = []
 
     async def answer(request: web.Request) -> web.Response:

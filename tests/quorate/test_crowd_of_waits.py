@@ -1,4 +1,4 @@
-"""Where many wait for jobs, a few requests are held open, and they go to the newest jobs."""
+"""Tests that many waiting callers share a few long polls, which go to the newest jobs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from quorate.clients.response_types import ItemResult, JobView
 
 
 class Cluster:
-    """Jobs end when they are told to."""
+    """A fake cluster in which a job ends when the test sets its event in `ended`."""
 
     def __init__(self) -> None:
         self.ended = {str(n): asyncio.Event() for n in range(1, 7)}
@@ -35,7 +35,7 @@ class Cluster:
         return JobView(job_id=job_id, name="t", status=status)
 
     async def status_many(self, ids: Sequence[str]) -> Sequence[ItemResult]:
-        return [ItemResult(id=each, status="running") for each in ids]  # the news comes too late
+        return [ItemResult(id=each, status="running") for each in ids]  # Never reports an end.
 
     async def until_held(self, *job_ids: str) -> None:
         while self.held != [*job_ids]:
@@ -43,8 +43,8 @@ class Cluster:
             await self.changed.wait()
 
 
-async def test_a_free_place_goes_to_the_newest_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A job that calls itself ends after all that came later."""
+async def test_a_free_long_poll_goes_to_the_newest_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a recursion the newest job ends first, because each job waits for a later one."""
     monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 1)
     cluster = Cluster()
     waiter = waiting.Waiter(cluster)
@@ -66,7 +66,7 @@ async def test_a_free_place_goes_to_the_newest_job(monkeypatch: pytest.MonkeyPat
     assert not waiter.is_crowded
 
 
-async def test_who_gives_up_with_a_place_passes_it_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_cancelled_waiter_passes_its_long_poll_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 1)
     cluster = Cluster()
     waiter = waiting.Waiter(cluster)
@@ -74,7 +74,7 @@ async def test_who_gives_up_with_a_place_passes_it_on(monkeypatch: pytest.Monkey
     await cluster.until_held("1")
     first.cancel()
     await asyncio.wait((first,))
-    third.cancel()  # it has the place, and does not know it yet
+    third.cancel()  # It has been given the long poll, but has not resumed yet.
     await cluster.until_held("2")
     cluster.ended["2"].set()
     assert (await second).status == "completed"

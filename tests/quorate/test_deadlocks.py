@@ -1,4 +1,4 @@
-"""A job that waits for what needs the job itself hears of it, and does not stand for ever."""
+"""Tests that a job in a deadlock gets an error instead of waiting forever."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_a_child_that_needs_the_lock_of_its_parent(app: Scheduler) -> None
             assert told.value.error_type == "Deadlock"
 
 
-async def test_locks_that_tasks_take_by_themselves(app: Scheduler) -> None:
+async def test_deadlocks_on_locks_taken_inside_tasks(app: Scheduler) -> None:
     @app.task(max_retries=0)
     async def child() -> None:
         async with app.lock("db"):
@@ -86,7 +86,7 @@ async def test_locks_that_tasks_take_by_themselves(app: Scheduler) -> None:
             assert await (await task.submit()).result(60) == "Deadlock"
 
 
-async def test_a_lock_that_is_given_back_beside_the_wait(app: Scheduler) -> None:
+async def test_a_lock_that_a_concurrent_coroutine_releases_is_no_deadlock(app: Scheduler) -> None:
     @app.task()
     async def child() -> str:
         return "done"
@@ -112,7 +112,7 @@ async def test_a_lock_that_is_given_back_beside_the_wait(app: Scheduler) -> None
         assert await (await parent.submit()).result(60) == "done"
 
 
-async def test_a_time_limit_for_a_lock(app: Scheduler) -> None:
+async def test_a_wait_for_a_lock_with_a_timeout_is_no_deadlock(app: Scheduler) -> None:
     @app.task(max_retries=0)
     async def child() -> str:
         with pytest.raises(Conflict) as told:
@@ -128,7 +128,7 @@ async def test_a_time_limit_for_a_lock(app: Scheduler) -> None:
         assert await (await parent.submit(locks=["db"])).result(60) == "locked"
 
 
-async def test_whoever_waits_with_a_time_limit_goes_on(app: Scheduler) -> None:
+async def test_a_wait_for_a_result_with_a_timeout_is_no_deadlock(app: Scheduler) -> None:
     @app.task()
     async def grandchild() -> str:
         return "done"
@@ -150,7 +150,7 @@ async def test_whoever_waits_with_a_time_limit_goes_on(app: Scheduler) -> None:
 
 
 async def test_a_second_attempt_finds_what_the_first_has_begun(app: Scheduler) -> None:
-    """As the failed attempt gives the lock back."""
+    """The failed attempt releases the lock, so the child can run."""
 
     @app.task()
     async def child() -> str:
@@ -191,7 +191,7 @@ async def test_a_job_that_calls_itself_too_often(
 
 
 @pytest.mark.usefixtures("no_pauses")
-async def test_a_time_limit_where_too_many_wait(
+async def test_a_wait_with_a_timeout_does_not_raise_too_many_waiting(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.job_context_backend.WAITING_MAX", 8)
@@ -215,8 +215,9 @@ async def test_a_time_limit_where_too_many_wait(
         assert await app.handle(job_id).result(60) == "done"
 
 
-async def test_albums_in_a_limited_queue(app: Scheduler) -> None:
-    """Each holds a place that the items of both need: one gives way, and finds its items later."""
+async def test_parents_that_fill_a_limited_queue_still_finish(app: Scheduler) -> None:
+    """The parents use up the concurrency that their children need. One parent's attempt fails, and
+    its retry finds the children by their keys."""
     await app.client.queues.change("default", concurrency=2)
 
     @app.task()
@@ -233,7 +234,7 @@ async def test_albums_in_a_limited_queue(app: Scheduler) -> None:
         assert [await job.result(60) for job in albums] == [3] * 4
 
 
-async def test_a_workflow_whose_step_needs_the_lock_of_who_waits(app: Scheduler) -> None:
+async def test_a_workflow_step_that_needs_the_lock_of_the_waiting_job(app: Scheduler) -> None:
     @app.task()
     async def child() -> str:
         return "done"
@@ -250,7 +251,7 @@ async def test_a_workflow_whose_step_needs_the_lock_of_who_waits(app: Scheduler)
         assert await (await parent.submit(locks=["db"])).result(60) == "Deadlock"
 
 
-async def test_nodes_of_an_older_release_are_told_what_they_ask_for() -> None:
+async def test_a_wait_is_reported_again_without_keeps_slot_to_an_older_node() -> None:
     told = list[bytes]()
 
     class OldNode:

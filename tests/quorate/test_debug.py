@@ -1,4 +1,4 @@
-"""Debug bundles of a real node, and of one that is dead."""
+"""Tests debug bundles of a running node and of an unreachable one."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_a_bundle_has_all_of_a_living_node_and_says_which_one_is_dead(tmp_
 
 
 async def test_members_are_found_and_only_the_owner_reads_the_file(tmp_path: Path) -> None:
-    """Nothing of a file that was there before is left in it."""
+    """The bundle replaces an existing file completely."""
     target = tmp_path / "bundle.tar.gz"
     target.write_bytes(b"old")
     async with local_node() as url, Client(url.replace("127.0.0.1", "localhost")) as client:

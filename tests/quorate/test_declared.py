@@ -1,4 +1,5 @@
-"""Schedules whose code is gone, and workers that start anew with each change of it."""
+"""Tests schedules that were removed from the code, the detection of changed source files, and the
+queues that a worker serves."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ def release(url: str, *names: str, name: str = "shop:app") -> Scheduler:
     return app
 
 
-async def test_a_schedule_that_left_the_code_is_told_and_deleted_on_request(
+async def test_a_schedule_removed_from_the_code_is_reported_and_can_be_pruned(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with local_node() as url:

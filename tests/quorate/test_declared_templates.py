@@ -1,4 +1,4 @@
-"""Templates in an application's code: what follows from its functions, and when they are new."""
+"""Tests how templates are derived from an application's code, and when they get a new version."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_schedules_and_workflows_are_templates_too() -> None:
     assert content["workflow"]["steps"][0]["payload"] == {"$param": "order"}
 
 
-def test_what_cannot_be_one_is_told() -> None:
+def test_invalid_templates_are_refused() -> None:
     app = Scheduler()
 
     @app.template()
@@ -127,7 +127,7 @@ def test_every_process_has_the_same_digest() -> None:
 
 
 def release(url: str, priorities: dict[str, int], chance: random.Random) -> Scheduler:
-    """The application of one worker, with everything in another order."""
+    """Builds the application of one worker, with its tasks and options in random order."""
     app = Scheduler(url)
     app.name = "shop:app"
     for name in chance.sample([*priorities], len(priorities)):

@@ -1,4 +1,4 @@
-"""What is wrong with a task or a schedule is told where it is written, and harms no other."""
+"""Tests that an invalid task or schedule is reported at its definition and affects no other."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_options_that_no_submission_could_have_are_refused(
     assert not app.tasks
 
 
-def test_steps_of_workflows_are_looked_at_as_well() -> None:
+def test_the_options_of_workflow_steps_are_validated() -> None:
     for options in ({"priority": 99}, {"locks": ["x" * 200]}, {"keys": {"customer": 7}}):
         with pytest.raises(TaskDefinitionError, match=next(iter(options))):
             Scheduler().workflow("order").task(**options)(lambda: None)
@@ -102,7 +102,7 @@ def test_a_schedule_that_could_not_be_stored_is_refused(
     assert not app.schedules
 
 
-def test_a_schedule_gives_its_function_what_that_needs() -> None:
+def test_a_schedule_must_supply_the_required_arguments() -> None:
     app = Scheduler()
 
     @app.task()
@@ -112,7 +112,7 @@ def test_a_schedule_gives_its_function_what_that_needs() -> None:
         app.every("1h")(greet)
     app.every("1h", payload="ann")(greet)
 
-    @app.every("1h")  # what it names is defined below: the worker will look at it
+    @app.every("1h")  # `Later` is defined below, so the worker checks this schedule.
     @app.task()
     async def later(order: Later) -> None: ...
 
@@ -121,7 +121,7 @@ def test_a_schedule_gives_its_function_what_that_needs() -> None:
     assert [spec.id for spec in app.schedules] == ["greet", "later"]
 
 
-def test_the_line_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_names_its_source_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source = 'from quorate import Scheduler\napp = Scheduler()\n\n@app.cron("0 25 * * *")\n'
     (tmp_path / "bad_crons.py").write_text(f"{source}@app.task()\ndef clean(): ...\n")
     monkeypatch.syspath_prepend(tmp_path)
@@ -130,7 +130,7 @@ def test_the_line_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     sys.modules.pop("bad_crons", None)
 
 
-async def test_a_schedule_that_only_the_cluster_refuses_keeps_none_away() -> None:
+async def test_a_schedule_that_the_cluster_refuses_does_not_block_the_others() -> None:
     async with local_node() as url:
         app = Scheduler(url, retry_seconds=5)
 
@@ -146,7 +146,7 @@ async def test_a_schedule_that_only_the_cluster_refuses_keeps_none_away() -> Non
 
 
 def timed(function: Callable[..., Any]) -> Callable[..., Any]:
-    """As people write it, for functions of both kinds."""
+    """A typical user's decorator: one plain wrapper for both plain and async functions."""
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -170,7 +170,7 @@ def plus(more: int, number: int) -> int:
     return number + more
 
 
-async def test_whatever_can_be_called_runs() -> None:
+async def test_any_callable_can_be_a_task() -> None:
     async with local_node() as url:
         app = Scheduler(url, retry_seconds=5)
         tasks = [
@@ -186,7 +186,7 @@ async def test_whatever_can_be_called_runs() -> None:
         await app.close()
 
 
-def test_what_would_never_run_is_refused() -> None:
+def test_generators_and_unnamed_callables_are_refused() -> None:
     def pages() -> Iterator[int]:
         yield 1
 
@@ -213,8 +213,8 @@ def test_a_function_that_no_payload_could_fill_is_refused() -> None:
             Scheduler().task()(function)
 
 
-def test_exceptions_that_end_a_job_are_classes() -> None:
-    """Anything else would be found out by a job that has failed, and could not end then."""
+def test_non_retryable_takes_only_exception_classes() -> None:
+    """Otherwise the mistake would only show when a job fails, and keep that job from ending."""
     for wrong in ("ValueError", ["ValueError"], [ValueError("no")]):
         with pytest.raises(TaskDefinitionError, match=r"classes of exceptions, not .*(Value|no)"):
             Scheduler().task(non_retryable=wrong)(plus)  # type: ignore[call-overload]

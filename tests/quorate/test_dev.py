@@ -1,4 +1,4 @@
-"""`quorate dev` for real: nodes and workers come up, work, and go together."""
+"""Tests `quorate dev` with real processes: its nodes and workers start, work and stop together."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ async def test_dev_starts_works_and_ends_all_its_children(tmp_path: Path, number
         process.send_signal(number)
         seen += (await process.communicate())[0].decode()
     assert process.returncode == 0, seen
-    assert "handing back 1 unfinished" in seen  # not killed with it, which costs an attempt
+    assert "handing back 1 unfinished" in seen  # A killed worker would cost the job an attempt.
     assert "did not stop" not in seen
     assert not [pid for pid in children if Path(f"/proc/{pid}").exists()]
 
@@ -156,7 +156,7 @@ async def test_dev_goes_on_when_a_task_crashes_its_worker(tmp_path: Path) -> Non
 
 @pytest.mark.e2e
 async def test_dev_goes_on_when_the_cluster_asks_for_keys(tmp_path: Path) -> None:
-    """As after `quorate access init`, whose workers have none yet."""
+    """This is the state after `quorate access init`, when the workers have no key yet."""
     key = f"qrt_{'0' * 12}_{'1' * 64}"
     (tmp_path / "key").write_text(key)
     process = await asyncio.create_subprocess_exec(
@@ -206,7 +206,7 @@ async def test_dev_ends_although_a_dead_worker_has_left_a_process_behind(tmp_pat
         os.kill(int((tmp_path / "left.pid").read_text()), signal.SIGKILL)
 
 
-async def test_a_line_of_any_length_is_passed_on_and_those_behind_it() -> None:
+async def test_a_very_long_line_and_the_lines_after_it_are_forwarded() -> None:
     """A task that prints 100,000 characters must not silence its worker."""
     stream = asyncio.StreamReader(limit=64 * 1024)
     stream.feed_data(b"x" * 100_000 + b"\nshort\n\nno end")

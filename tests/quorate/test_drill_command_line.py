@@ -1,4 +1,4 @@
-"""`quorate drill` when its terminal goes, or nobody reads what it says."""
+"""Tests `quorate drill` when its terminal closes or its output cannot be written."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def ended(verdict: str = PASS) -> Report:
 
 @pytest.fixture
 def hangup() -> Iterator[None]:
-    """What a hangup does is as it was after the test."""
+    """Restores the SIGHUP handler after the test."""
     before = signal.getsignal(signal.SIGHUP)
     yield
     signal.signal(signal.SIGHUP, before)
@@ -59,7 +59,7 @@ async def test_a_lost_connection_ends_a_drill_as_ctrl_c_does(
     await run_drill(monkeypatch, body)
 
 
-async def test_nohup_keeps_its_meaning(monkeypatch: pytest.MonkeyPatch, hangup: None) -> None:
+async def test_nohup_still_ignores_sighup(monkeypatch: pytest.MonkeyPatch, hangup: None) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
     async def body(began: Began) -> None:

@@ -1,4 +1,4 @@
-"""The engine with small scripts against a real node: order, early ends, and nothing left behind."""
+"""Tests the drill engine with small drills on a real node: step order, aborts and cleanup."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ async def test_a_step_that_fails_skips_the_rest_but_not_the_failback(
     assert await left(client) == (0, 0, 0)
 
 
-async def test_an_aborted_drill_is_put_back_and_cleaned(client: Client) -> None:
+async def test_an_aborted_drill_fails_back_and_cleans_up(client: Client) -> None:
     def abort(toy: Toy) -> None:
         toy.context.abort("signal SIGINT")
 
@@ -168,7 +168,7 @@ async def test_a_drill_says_when_there_was_little_to_compare(client: Client) -> 
     assert (await play(client, Looking)).notes == []
 
 
-async def test_others_see_a_drill_and_end_it(client: Client) -> None:
+async def test_another_client_can_see_and_end_a_drill(client: Client) -> None:
     at_fault = asyncio.Event()
     kind = type(
         "Hanging", (Toy,), {"at_fault": staticmethod(lambda toy: at_fault.set()), "hangs": True}
@@ -196,7 +196,7 @@ async def test_a_forgotten_drill_ends_when_its_time_is_up(client: Client) -> Non
     assert await left(client) == (0, 0, 0)
 
 
-async def test_what_a_killed_drill_left_is_taken_away(client: Client) -> None:
+async def test_the_jobs_of_a_killed_drill_are_cancelled(client: Client) -> None:
     context: asyncio.Future[DrillContext] = asyncio.get_running_loop().create_future()
     kind = type(
         "Killed",
@@ -206,14 +206,14 @@ async def test_what_a_killed_drill_left_is_taken_away(client: Client) -> None:
     drill = asyncio.create_task(play(client, kind))
     job_ids = (await context).test_jobs.all_ids
     live = [await client.jobs.get(job_id) for job_id in job_ids]
-    assert all(job.expires_at is not None for job in live)  # they go, whoever forgets them
+    assert all(job.expires_at is not None for job in live)  # They expire even without a cleanup.
     await end_all(client)
     assert [(await client.jobs.get(job_id)).status for job_id in job_ids] == ["cancelled"] * 3
     await drill
 
 
 async def expires(client: Client, queue: str) -> None:
-    """The announcement of a drill that nobody watches any more."""
+    """Creates the marker job of an abandoned drill, and waits until it has expired."""
     job_id = await announce(client, "toy", queue, minutes=0.001)
     assert (await client.jobs.get(job_id, wait=20)).status == "failed"
 
@@ -245,13 +245,13 @@ async def test_what_a_killed_drill_left_is_found_without_its_announcement(
     assert await end_all(client) == {"queues": []}
 
 
-async def test_an_expired_announcement_is_enough(client: Client) -> None:
+async def test_an_expired_marker_job_is_enough_to_find_a_drill(client: Client) -> None:
     await expires(client, "drill-0a1b2c3d")
     assert await end_all(client) == {"queues": ["drill-0a1b2c3d"]}
     assert (await client.stats())["dead_letters"] == 0
 
 
-async def test_dead_letters_that_stay_are_told(
+async def test_dead_letters_that_remain_are_reported(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     many = [

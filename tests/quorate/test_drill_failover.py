@@ -1,4 +1,4 @@
-"""A drill that kills the leader brings it back, whatever goes wrong on the way."""
+"""Tests that the failover drill restarts the leader that it killed, even after errors."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from quorate.contrib.drill.worker_pool import WorkerPool
 
 
 class Cluster:
-    """Three nodes as the client shows them; who leads is a file, so that commands can change it."""
+    """A fake client of three nodes. The leader's id is in a file, so that scripts can change it."""
 
     def __init__(self, folder: Path) -> None:
         self.transport = SimpleNamespace(nodes=["http://n1"])
@@ -58,7 +58,8 @@ def cluster(tmp_path: Path) -> Cluster:
 
 @pytest.fixture
 def make(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Make:
-    """A drill with these commands, shell scripts that run in the folder of the test."""
+    """Returns a factory for drills whose kill and start commands are shell scripts in
+    `tmp_path`."""
     monkeypatch.setattr(leader_failover, "WATCH_SECONDS", 0.0)
 
     def made(kill: str, start: str) -> Failover:
@@ -107,7 +108,7 @@ async def test_the_leader_is_started_also_when_its_kill_failed(make: Make, tmp_p
     assert (tmp_path / "started").exists()
 
 
-async def test_a_kill_that_does_not_end_is_ended(
+async def test_a_kill_command_that_hangs_is_terminated(
     make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(command, "COMMAND_SECONDS", 0.1)
@@ -131,13 +132,13 @@ async def test_a_start_command_that_does_not_return_may_be_the_node(
     monkeypatch.setattr(command, "COMMAND_SECONDS", 0.1)
     with pytest.raises(DrillError, match="did not end within"):
         await drill.fail_back()
-    assert cluster.leads.read_text() == "n1"  # it was given the lead all the same
+    assert cluster.leads.read_text() == "n1"  # Leadership was transferred back anyway.
     (tmp_path / "gate").write_text("go\n")
     await until(tmp_path / "lived")
 
 
 @pytest.mark.usefixtures("no_pauses")
-async def test_a_leader_that_does_not_come_back_is_told(
+async def test_a_leader_that_does_not_come_back_is_reported(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refuse(self: Cluster, to: str) -> None:
@@ -171,7 +172,7 @@ async def test_a_node_that_was_taken_for_running_is_started_once_more(
 async def test_a_leader_that_is_still_ending_is_not_back(
     make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    drill = make("true", "echo x >> starts")  # told to end, and leads for a moment more
+    drill = make("true", "echo x >> starts")  # The killed node still leads for a moment.
     await drill.kill()
     look = Cluster.cluster
 
@@ -187,9 +188,7 @@ async def test_a_leader_that_is_still_ending_is_not_back(
     assert judged(drill) == [("n1", True)]
 
 
-async def test_the_leader_of_the_moment_is_killed(
-    make: Make, cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_the_current_leader_is_killed(make: Make, cluster: Cluster, tmp_path: Path) -> None:
     drill = make("echo $1 > killed", "true")
     cluster.leads.write_text("n3")  # it has changed since the drill began
     await drill.kill()
@@ -208,7 +207,7 @@ async def test_a_leader_that_the_cluster_cannot_do_without_is_not_killed(
     assert not (tmp_path / "killed").exists()
 
 
-def test_jobs_that_began_late_are_a_gap_and_those_that_began_again_are_none() -> None:
+def test_only_first_attempts_count_for_the_longest_gap() -> None:
     runs = [
         Run("1", 1, "pid 7", 1.0, 1.1),
         Run("2", 1, "pid 7", 60.0),

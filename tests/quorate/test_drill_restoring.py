@@ -1,4 +1,4 @@
-"""Drills that restore a backup: a busy cluster is no fault, a backup that is too old is one."""
+"""Tests the drills that restore a backup: a busy cluster passes, and an outdated backup fails."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("forked")
 
 
 class Saving(RestoreDrill):
-    """As far as the file."""
+    """A restore drill that stops after it has checked the backup file."""
 
     name = "saving"
 
@@ -52,7 +52,7 @@ def test_a_restored_cluster_does_not_fill_the_disk(
         backup_and_disaster_recovery.check_space(tmp_path, 6 << 20)
 
 
-async def test_a_cluster_is_lost_once_its_kept_log_stands_still(
+async def test_the_disaster_is_timed_after_the_kept_log_is_frozen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stood_still: list[float] = []
@@ -67,7 +67,7 @@ async def test_a_cluster_is_lost_once_its_kept_log_stands_still(
     assert drill.kept == tmp_path / "kept"
     assert drill.lost_at >= stood_still[0]
     drill.load.acks = [Ack(drill.lost_at - 1, "1"), Ack(drill.lost_at + 1, "2")]
-    assert [ack.job_id for ack in drill.accepted] == ["1"]  # the other one never was
+    assert [ack.job_id for ack in drill.accepted] == ["1"]  # Job 2 came after the disaster.
 
 
 async def go_on(client: Client) -> None:
@@ -88,7 +88,7 @@ async def test_a_backup_of_a_busy_cluster_is_good() -> None:
 
 async def test_a_backup_from_before_the_drill_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     async with local_node() as url, Client(url) as client:
-        assert (await save(client)).verdict == PASS  # also where nothing moves
+        assert (await save(client)).verdict == PASS  # An idle cluster passes too.
         offline = backup_and_disaster_recovery.offline
 
         async def older(*arguments: str) -> dict[str, Any]:

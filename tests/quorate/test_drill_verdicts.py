@@ -1,4 +1,4 @@
-"""What a drill says of doctored findings: each kind of damage fails the criterion meant for it."""
+"""Tests a drill's verdicts on altered data: each kind of damage fails the matching criterion."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def without(job_id: str) -> dict[str, dict[str, Any]]:
     return {i: each for i, each in JOBS.items() if i != job_id}
 
 
-def test_what_is_the_same_passes() -> None:
+def test_unchanged_jobs_pass() -> None:
     assert compare.unchanged(JOBS, JOBS) == []
     assert compare.unexpected_changes(JOBS, JOBS) == []
     later = doctored("3", reason="no_worker", next_run=None)
@@ -68,11 +68,11 @@ def test_what_is_the_same_passes() -> None:
         (doctored("4", novelty=1), "job 4: novelty was None, is 1"),
     ],
 )
-def test_any_field_that_differs_is_told(after: dict[str, Any], told: str) -> None:
+def test_any_field_that_differs_is_reported(after: dict[str, Any], told: str) -> None:
     assert compare.unchanged(JOBS, after) == [told]
 
 
-def test_others_jobs_may_go_on_but_not_back() -> None:
+def test_jobs_of_other_users_may_advance_but_not_regress() -> None:
     gone_on = {
         **JOBS,
         "3": job("completed", attempt=1, scheduled_at="2026-11-21T15:00:00.000Z"),
@@ -104,7 +104,7 @@ def test_a_restored_job_is_as_it_was_unless_it_moved_during_the_backup() -> None
     assert compare.restore_differences(JOBS, moved, {**good, "3": moved["3"]}) == []
     assert (
         compare.restore_differences(JOBS, moved, damaged) == []
-    )  # either look may be the later one
+    )  # A job that changed during the backup may be in either state.
     assert len(compare.restore_differences(JOBS, JOBS, damaged)) == 1
     assert len(compare.restore_differences(JOBS, moved, {**good, "3": job(name="other")})) == 1
 
@@ -133,7 +133,7 @@ LIVE, DEAD = "live jobs of the cluster, restored", "dead letters of the cluster,
     ("live", "dead", "told"),
     [
         (310, 24, []),
-        (310, 21, []),  # three were purged between the looks, perhaps before the backup
+        (310, 21, []),  # Three were purged between the counts, perhaps before the backup.
         (309, 24, [LIVE]),
         (311, 24, [LIVE]),
         (310, 20, [DEAD]),
@@ -213,7 +213,7 @@ def step(outcome: str = "done") -> StepRecord:
     return StepRecord("fault", "kill | it", outcome, 0.25)
 
 
-def test_only_all_of_it_is_a_pass() -> None:
+def test_a_drill_passes_only_if_all_steps_and_criteria_pass() -> None:
     good, bad = pass_criteria.holds("a", 1, 1), pass_criteria.holds("b", 1, 2)
     assert verdict([good], [step()]) == PASS
     assert verdict([good, bad], [step()]) == FAIL
@@ -221,11 +221,11 @@ def test_only_all_of_it_is_a_pass() -> None:
     assert verdict([good], [step("skipped")]) == FAIL
     assert verdict([], [step()]) == FAIL
     assert verdict([good], [step("aborted")]) == ABORTED
-    assert verdict([good], [step("aborted"), step("failed")]) == FAIL  # a failback, for nothing
-    assert verdict([good, bad], [step("aborted")]) == FAIL  # else runs after an abort
+    assert verdict([good], [step("aborted"), step("failed")]) == FAIL  # The failback failed.
+    assert verdict([good, bad], [step("aborted")]) == FAIL  # A failed criterion outranks an abort.
 
 
-def test_a_report_says_it_for_people_and_for_programs(tmp_path: Path) -> None:
+def test_a_report_is_written_as_markdown_and_json(tmp_path: Path) -> None:
     report = Report(
         drill="failover",
         id="drill-0a1b",
@@ -252,7 +252,7 @@ def test_a_report_says_it_for_people_and_for_programs(tmp_path: Path) -> None:
     assert json.loads(data.read_bytes())["criteria"][1]["passed"] is False
 
 
-def test_the_newest_backup_is_taken_and_its_log_stands_still(tmp_path: Path) -> None:
+def test_the_newest_backup_is_chosen_and_its_log_is_frozen(tmp_path: Path) -> None:
     kept, frozen = tmp_path / "kept", tmp_path / "frozen"
     kept.mkdir()
     with pytest.raises(DrillError, match=r"no full backup \(full-\*\.tar\)"):
@@ -283,7 +283,7 @@ def test_a_drill_takes_only_what_it_restores_and_copies_only_what_grows(
     fulls = [f"full-{index:020d}-{1:014d}.tar" for index in (50, 100)]
     gone = [log_name(1, "a"), log_name(40, "a"), log_name(60, "b")]
     settled = [log_name(90, "a"), log_name(101, "b")]
-    growing = [log_name(102, "a"), log_name(7, "c")]  # c had little to say
+    growing = [log_name(102, "a"), log_name(7, "c")]  # Writer c has written little.
     for name in (*fulls, *gone, *settled, *growing):
         (kept / name).write_text(name)
     for name in (*fulls[:1], *gone, *settled):
@@ -309,7 +309,7 @@ def test_a_drill_takes_only_what_it_restores_and_copies_only_what_grows(
         (["dr", "--kept-log", "."], "has no full backup (full-*.tar)"),
     ],
 )
-def test_what_cannot_pass_is_refused_before_the_cluster_is_asked(
+def test_invalid_flags_are_refused_before_any_request(
     flags: list[str],
     said: str,
     tmp_path: Path,

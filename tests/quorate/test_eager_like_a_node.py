@@ -666,7 +666,7 @@ def test_a_long_chain_of_jobs_does_not_overflow_the_stack() -> None:
         assert total.submit_sync(25).result() == 325
 
 
-async def test_what_ends_a_test_is_raised_out_of_submit() -> None:
+async def test_pytest_fail_and_cancellation_propagate_out_of_submit() -> None:
     app, _, fixed = make_shop()
 
     @app.task()

@@ -1,4 +1,4 @@
-"""A job followed live: from the node's stream to the lines that a terminal shows."""
+"""Tests following a job's logs and progress live, including reconnections."""
 
 from __future__ import annotations
 

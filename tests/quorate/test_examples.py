@@ -1,4 +1,4 @@
-"""The examples do what they print, and what they promise."""
+"""Tests that the examples run and print the expected results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The built-in tasks, run for real: processes, groups and HTTP."""
+"""Tests the built-in tasks with real processes, process groups and HTTP servers."""
 
 from __future__ import annotations
 
@@ -290,7 +290,7 @@ async def test_http_sends_the_request_with_its_fence(tools: Tools, site: str) ->
     key = output["body"].pop("key")
     assert output["body"] == {"method": "POST", "mine": "y", "body": "[1]"}
     again = await started(tools, "http", payload, ContextStub("7", attempt=3))
-    assert again["body"]["key"] == key  # else a receiver that knows the first one acts twice
+    assert again["body"]["key"] == key  # Otherwise the receiver could not deduplicate the retry.
     other = await started(tools, "http", {**payload, "json": [2]})
     assert other["body"]["key"] != key
 
@@ -315,7 +315,7 @@ async def test_http_sends_the_time_of_a_scheduled_run(tools: Tools, site: str) -
 async def test_http_keeps_the_beginning_of_a_long_answer(
     tools: Tools, site: str, character: str
 ) -> None:
-    """More than the cluster takes would be a failure, though the receiver has acted."""
+    """An output above the cluster's limit would fail the job, although the receiver has acted."""
     asked = {"url": f"{site}/long", "headers": {"X-Character": quote(character)}}
     output = await started(tools, "http", asked)
     assert output["truncated"]
@@ -361,7 +361,7 @@ async def test_http_statuses_decide_about_retries(
     ("method", "code", "arrives"),
     [("POST", 307, True), ("PUT", 308, True), ("GET", 301, True), ("POST", 301, False)],
 )
-async def test_http_follows_a_redirect_only_if_the_request_stays_what_it_is(
+async def test_http_follows_a_redirect_only_if_method_and_body_are_kept(
     tools: Tools, site: str, method: str, code: int, arrives: bool
 ) -> None:
     asked = {"url": f"{site}/moved/{code}", "method": method, "body": "text"}
@@ -385,7 +385,7 @@ async def test_http_gives_up_on_redirects_without_end(tools: Tools, site: str) -
     ("after", "seconds"),
     [("30", 30), ("Wed, 21 Oct 2015 07:28:00 GMT", 0), ("soon", None), ("-1", None)],
 )
-async def test_http_tells_when_the_server_wants_to_be_asked_again(
+async def test_http_reports_the_retry_after_header(
     tools: Tools, site: str, after: str, seconds: float | None
 ) -> None:
     with pytest.raises(HttpFailed) as caught:

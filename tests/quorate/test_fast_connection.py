@@ -1,4 +1,4 @@
-"""Lone submissions leave by a connection of their own, and by a session where that cannot be."""
+"""Tests that submissions use a fast connection, and fall back to the aiohttp session."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ CHUNK = b"%x\r\n%b\r\n0\r\n\r\n" % (len(ACCEPTED), ACCEPTED)
 
 
 class Node:
-    """Answers submissions, from the second one on as a test says."""
+    """A fake node that answers submissions. A test can script every response after the first."""
 
     def __init__(self) -> None:
         self.heads: list[bytes] = []
-        self.answers: list[bytes] = []  # instead of the plain one; an empty one hangs up
+        self.answers: list[bytes] = []  # Sent instead of `PLAIN`. An empty one disconnects.
         self.connections = 0
-        self.ended = asyncio.Event()  # one connection
+        self.ended = asyncio.Event()  # Set when any connection ends.
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
@@ -38,7 +38,7 @@ class Node:
                 head = await reader.readuntil(b"\r\n\r\n")
                 length = re.search(rb"Content-Length: (\d+)", head)
                 await reader.readexactly(int(length[1]) if length else 0)
-                if b"/v1/jobs/batch" not in head:  # members, whom it does not know
+                if b"/v1/jobs/batch" not in head:  # Member discovery is not supported.
                     writer.write(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")
                     continue
                 self.heads.append(head)
@@ -90,7 +90,7 @@ async def test_requests_at_the_same_time_have_a_connection_each() -> None:
     assert node.connections == 5
 
 
-async def test_more_at_a_time_than_there_may_be_connections_are_for_the_session() -> None:
+async def test_requests_beyond_the_connection_limit_use_the_session() -> None:
     count = fast_connection.CONNECTIONS_MAX + 2
     async with serving() as (node, url), Client(url, follow_members=False) as client:
         await client.submit("task")
@@ -107,7 +107,7 @@ async def test_more_at_a_time_than_there_may_be_connections_are_for_the_session(
     ],
     ids=["redirected", "two lengths", "no head"],
 )
-async def test_where_an_answer_was_not_plain_the_session_asks_from_then_on(answer: bytes) -> None:
+async def test_after_an_unusual_response_only_the_session_is_used(answer: bytes) -> None:
     async with serving() as (node, url), Client(url, follow_members=False) as client:
         await client.submit("task")
         node.answers = [answer]
@@ -147,7 +147,7 @@ async def test_a_node_that_only_a_session_reaches_is_left_to_it() -> None:
 
 
 @pytest.mark.parametrize("path", ["", "/a%20b", "/a%2Fb", "/%s", "/a|b"])
-async def test_both_say_the_same_of_themselves_and_of_the_node(path: str) -> None:
+async def test_the_fast_connection_and_the_session_send_the_same_headers(path: str) -> None:
     async with serving() as (node, url), Client(url + path, follow_members=False) as client:
         for _ in range(2):
             await client.submit("task")
@@ -160,7 +160,7 @@ async def test_both_say_the_same_of_themselves_and_of_the_node(path: str) -> Non
     assert fast <= by_session
 
 
-async def test_a_refusal_is_told_and_the_connection_stays() -> None:
+async def test_a_refusal_is_raised_and_the_connection_is_kept() -> None:
     refusal = b'{"code":"overloaded","detail":"no"}'
     async with serving() as (node, url), Client(url, follow_members=False) as client:
         await client.submit("task")
@@ -199,7 +199,7 @@ async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> 
         await asyncio.wait_for(node.ended.wait(), 30)
 
 
-async def test_a_request_that_nobody_waits_for_leaves_no_answer_to_the_next() -> None:
+async def test_the_response_to_a_cancelled_request_does_not_reach_the_next() -> None:
     async with serving() as (node, url):
         line = fast_connection.FastConnectionPool(fast_connection.Credentials())
         line.answered(url, {"Content-Length": "13"})
@@ -229,6 +229,6 @@ async def test_a_loop_that_has_ended_leaves_nothing_to_the_next(
         for _ in range(3):
             await asyncio.to_thread(lambda: asyncio.run(submit(client)))
         await client.close()
-        gc.collect()  # tells of tasks that have failed
+        gc.collect()  # Makes asyncio log any task that has failed.
     assert node.is_by_session() == [True, False, False] * 3
     assert [each.message for each in caplog.records if each.levelname == "ERROR"] == []

@@ -1,4 +1,4 @@
-"""A worker that is process 1 of a container, as `docker run` starts it."""
+"""Tests the supervisor for a worker that is process 1 of a container, as under `docker run`."""
 
 from __future__ import annotations
 

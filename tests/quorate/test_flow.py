@@ -1,4 +1,4 @@
-"""Jobs that say how they want to go on: later, from where they were, or not at all."""
+"""Tests how a job controls its own execution: `RetryLater`, checkpoints, steps and stop reasons."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def app() -> AsyncIterator[Scheduler]:
 
 
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
-async def test_a_job_that_is_put_off_uses_up_no_retry_and_goes_on_where_it_was(
+async def test_a_deferred_job_uses_no_retry_and_resumes_from_its_checkpoint(
     app: Scheduler, protocol: Literal["stream", "poll"]
 ) -> None:
     @app.task(max_retries=0)
@@ -70,7 +70,7 @@ async def test_a_job_that_is_put_off_uses_up_no_retry_and_goes_on_where_it_was(
     assert events.count("postponed") == 3
 
 
-async def test_a_process_does_it_alike(
+async def test_a_process_task_defers_and_resumes_too(
     app: Scheduler, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "flow_tasks.py").write_text(MODULE)
@@ -87,7 +87,7 @@ async def test_a_process_does_it_alike(
     del sys.modules["flow_tasks"]
 
 
-async def test_another_worker_goes_on_where_a_lost_one_was(app: Scheduler) -> None:
+async def test_another_worker_resumes_an_interrupted_step(app: Scheduler) -> None:
     at = asyncio.Event()
 
     @app.task()
@@ -158,7 +158,7 @@ def test_steps_are_done_once_and_hand_on_their_results() -> None:
     assert job(third, 9) == (1, [])
 
 
-def test_what_is_too_large_or_no_json_is_refused_and_the_last_one_stays() -> None:
+def test_an_invalid_checkpoint_is_refused_and_the_previous_one_is_kept() -> None:
     ctx = ContextStub()
     ctx.checkpoint({"page": 1})
     with pytest.raises(CheckpointTooLarge, match="the limit is 16384"):
@@ -175,7 +175,7 @@ def test_what_is_too_large_or_no_json_is_refused_and_the_last_one_stays() -> Non
         (90_000, 86_400), (math.inf, 86_400),
     ],
 )  # fmt: skip
-def test_a_job_is_put_off_as_durations_are_written(said: Duration, seconds: float) -> None:
+def test_retry_later_accepts_every_form_of_duration(said: Duration, seconds: float) -> None:
     assert RetryLater(said).retry_after_seconds == seconds
     own = ConnectionError("throttled")
     own.retry_after_seconds = said  # type: ignore[attr-defined]
@@ -185,13 +185,13 @@ def test_a_job_is_put_off_as_durations_are_written(said: Duration, seconds: floa
 def test_a_header_says_when_a_job_runs_again() -> None:
     assert RetryLater("Wed, 21 Oct 2015 07:28:00 GMT").retry_after_seconds == 0
     assert RetryLater("Wed, 21 Oct 2099 07:28:00 GMT").retry_after_seconds == 86_400
-    assert RetryLater(None).retry_after_seconds == 60  # there was none
+    assert RetryLater(None).retry_after_seconds == 60  # The header was missing.
     own = ConnectionError("throttled")
     own.retry_after_seconds = "Wed, 21 Oct 2015 07:28:00 GMT"  # type: ignore[attr-defined]
     assert retry_after_ms(own) == 0
 
 
-def test_what_is_no_duration_is_told() -> None:
+def test_retry_later_refuses_an_invalid_duration() -> None:
     for wrong in ("soon", math.nan, True):
         with pytest.raises(ValueError):
             RetryLater(wrong)

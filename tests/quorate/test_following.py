@@ -1,4 +1,4 @@
-"""Clients and workers go on when all nodes that they were given have been replaced."""
+"""Tests that clients and workers keep working after all their configured nodes are replaced."""
 
 from __future__ import annotations
 
@@ -86,10 +86,10 @@ async def test_an_idle_client_learns_who_the_members_are(
 
 
 @simulation(nodes=3)
-async def test_a_node_that_cannot_tell_is_followed_by_another_at_once(
+async def test_member_discovery_tries_the_next_node_without_a_pause(
     cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The others may be replaced within seconds, too."""
+    """The other nodes may be replaced within seconds too, so the client cannot afford a pause."""
     monkeypatch.setattr("quorate.clients.connection.member_discovery.PAUSE_FIRST_SECONDS", 6000.0)
     await cluster.move_leader(2)
     async with Client(cluster.urls) as client:
@@ -100,7 +100,7 @@ async def test_a_node_that_cannot_tell_is_followed_by_another_at_once(
 
 
 @simulation()
-async def test_an_idle_client_costs_one_request_that_is_held(cluster: ObservedCluster) -> None:
+async def test_an_idle_client_costs_one_long_poll(cluster: ObservedCluster) -> None:
     async with Client(cluster.urls) as client:
         await client.stats()
         await asyncio.sleep(80)  # The polls have become as long as they get.
@@ -110,7 +110,7 @@ async def test_an_idle_client_costs_one_request_that_is_held(cluster: ObservedCl
 
 
 @simulation(nodes=3)
-async def test_a_release_that_holds_no_request_is_asked_all_the_same(
+async def test_a_release_without_long_polls_is_still_polled(
     cluster: ObservedCluster, members: Members
 ) -> None:
     urls, members.can_hold = cluster.urls, False
@@ -138,7 +138,7 @@ async def test_an_address_where_another_node_answers_is_not_used(
 
 
 @simulation(nodes=3)
-async def test_a_client_that_shall_ask_certain_nodes_asks_no_others(
+async def test_a_client_without_follow_members_uses_only_its_given_nodes(
     cluster: ObservedCluster,
 ) -> None:
     async with Client(cluster.urls[0], retry_seconds=5, follow_members=False) as client:
@@ -151,7 +151,7 @@ async def test_a_client_that_shall_ask_certain_nodes_asks_no_others(
 
 
 @simulation()
-async def test_a_client_that_nobody_closes_can_be_forgotten(cluster: ObservedCluster) -> None:
+async def test_an_unclosed_client_is_garbage_collected(cluster: ObservedCluster) -> None:
     client = Client(cluster.urls)
     await client.stats()
     session, transport = client.transport.session(), weakref.ref(client.transport)
@@ -182,7 +182,7 @@ async def test_a_worker_finds_members_that_it_was_not_given(
     assert (await handle.wait(60)).status == "completed"
 
 
-def test_a_worker_says_again_and_again_that_it_finds_nobody(
+def test_a_worker_logs_an_outage_at_growing_intervals(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = 1_000.0

@@ -1,4 +1,4 @@
-"""Values that are no plain JSON types: of Django, of pydantic, of subclasses of the plain types."""
+"""Tests values that are not plain JSON types: Django's, pydantic's and subclasses of built-ins."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_what_has_no_json_form_is_refused() -> None:
             payloads.encode(value)
     with pytest.raises(PayloadInvalid, match="a generator cannot be written as JSON"):
         payloads.encode(n for n in "ab")
-    with pytest.raises(PayloadInvalid, match="SecretStr"):  # its text is nothing but stars
+    with pytest.raises(PayloadInvalid, match="SecretStr"):  # Its text is only asterisks.
         payloads.encode({"password": pydantic.SecretStr("secret")})
 
 
@@ -186,7 +186,7 @@ def by_host(value: IPv4Address) -> Any: ...
 async def test_a_model_may_be_anywhere_in_a_signature(
     function: Callable[..., Any], value: Any
 ) -> None:
-    """As an argument and as a result; the shop sees what a call would have returned."""
+    """The value survives the round trip both as an argument and as a result."""
     app = Scheduler("http://127.0.0.1:1")
 
     def work(**given: Any) -> Any:
@@ -201,7 +201,7 @@ async def test_a_model_may_be_anywhere_in_a_signature(
         assert await (await task.submit(value)).result() == value
 
 
-async def test_a_model_that_does_not_fit_is_told_with_its_place() -> None:
+async def test_a_validation_error_names_the_path_in_the_model() -> None:
     app = Scheduler("http://127.0.0.1:1")
     for function, place in ((one, ""), (several, ".value"), (in_list, ".value[0]")):
         task: Task[Any] = app.task()(function)
@@ -211,7 +211,7 @@ async def test_a_model_that_does_not_fit_is_told_with_its_place() -> None:
         assert f"should be greater than 0 - at `${place}.number`" in str(caught.value)
 
 
-def test_a_secret_that_pydantic_hides_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_masked_pydantic_secret_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     class Login(pydantic.BaseModel):
         password: pydantic.SecretStr
 
@@ -252,5 +252,5 @@ async def test_a_context_may_be_optional() -> None:
         return ctx.attempt if ctx else None
 
     assert await run_task(attempt, 7) == 1
-    assert attempt(7) is None  # a call is a call
+    assert attempt(7) is None  # A direct call gets no context.
     assert json.loads(bytes(attempt.job(7).payload)) == 7  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""The examples that show other people's frameworks work, where those are installed."""
+"""Tests the examples for third-party frameworks, if those frameworks are installed."""
 
 from __future__ import annotations
 

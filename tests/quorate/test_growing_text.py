@@ -1,4 +1,4 @@
-"""A reader who comes back finds his place in a text that has lost its beginning."""
+"""Tests that a reader can resume in a growing text, even after its beginning was dropped."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 from quorate.wire.parsing.log_tail_diff import added_since, place
 
 
-def test_what_was_added_is_found_by_a_place_of_few_characters() -> None:
+def test_new_text_is_found_from_a_short_position_marker() -> None:
     rng = random.Random(5)
     for _ in range(200):
         lines = [f"{rng.random()} line {number}" for number in range(rng.randrange(2, 90))]
@@ -21,7 +21,7 @@ def test_what_was_added_is_found_by_a_place_of_few_characters() -> None:
             assert added_since(known, dropped) == new
 
 
-def test_a_place_that_is_gone_begins_anew() -> None:
+def test_an_unknown_position_returns_the_whole_text() -> None:
     assert added_since(place("a\nb"), "other") == "other"
     assert added_since("nonsense", "text") == "text"
     assert added_since(place(""), "text") == "text"

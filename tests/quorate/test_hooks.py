@@ -1,4 +1,4 @@
-"""What an application does around its workers, processes and jobs."""
+"""Tests the lifecycle hooks of an application for workers, processes and jobs."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ async def test_a_process_has_hooks_of_its_own(
     assert said[-1] == ["closed", own]
 
 
-def test_a_hook_of_processes_cannot_be_awaited() -> None:
+def test_a_process_hook_must_be_a_plain_function() -> None:
     async def opened() -> None: ...
 
     with pytest.raises(TaskDefinitionError, match="plain function"):

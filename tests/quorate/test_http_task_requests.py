@@ -1,5 +1,4 @@
-"""The built-in task `http`: what is sent is what was written, and what was answered is no failure
-because it is odd."""
+"""Tests that the built-in task `http` sends requests as written and tolerates odd responses."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ Ask = Callable[..., Awaitable[Any]]
 
 @pytest.fixture
 async def ask() -> AsyncIterator[Ask]:
-    """Sends a request to a server that answers what it got, or, at /said, the request's body."""
+    """Sends a request to a server that echoes it. At /said, the server returns only the body."""
 
     async def answer(request: web.Request) -> web.Response:
         body = await request.text()
@@ -52,7 +51,7 @@ async def ask() -> AsyncIterator[Ask]:
 @pytest.mark.parametrize(
     ("written", "sent"),
     [
-        ("/paid?to=a%2Fb%2Cc&sign=x%2b%3d&t=%7E~", None),  # whose sender signed this text
+        ("/paid?to=a%2Fb%2Cc&sign=x%2b%3d&t=%7E~", None),  # The exact text may be signed.
         ("/ann%40example.org/a%2fb;v=1//c", None),
         ("?a+b", "/?a+b"),
         ("/a/../b?c=%2F", "/b?c=/"),
@@ -66,7 +65,7 @@ async def test_a_legal_address_is_sent_as_it_is_written(
 
 
 async def test_headers_copied_from_another_client_do_no_harm(ask: Ask) -> None:
-    """They say how that client sent its own body, and what it can read."""
+    """Such headers describe the other client's body and the encodings that it can read."""
     copied = {
         "content-length": "3",
         "Transfer-Encoding": "chunked",
@@ -95,7 +94,7 @@ async def test_headers_copied_from_another_client_do_no_harm(ask: Ask) -> None:
         ({"method": "GET /"}, "'GET /' is not an HTTP method"),
     ],
 )
-async def test_what_no_server_would_understand_is_not_sent(
+async def test_an_invalid_header_name_or_method_is_refused(
     ask: Ask, wrong: dict[str, Any], told: str
 ) -> None:
     with pytest.raises(PayloadInvalid, match=told):
@@ -121,8 +120,8 @@ async def test_an_answer_with_too_many_levels_is_kept_as_text(ask: Ask, levels: 
         (-1, 0),
     ],
 )
-def test_who_wants_a_long_pause_gets_a_day(seconds: float, ms: int | None) -> None:
-    """Not the usual one, after which all attempts would be used up within seconds."""
+def test_retry_after_is_capped_at_one_day(seconds: float, ms: int | None) -> None:
+    """Falling back to the normal backoff would use up all attempts within seconds."""
     assert retry_after_ms(HttpFailed("answered 429", seconds)) == ms
 
 
@@ -135,14 +134,14 @@ ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n"
         (
             ANSWER + b"\r\nZo\xc3\xab",
             True,
-        ),  # who counts characters tells fewer than there are bytes
+        ),  # The server counted characters instead of bytes.
         (ANSWER + b"Content-Encoding: gzip\r\n\r\nok", True),
         (ANSWER + b"Content-Encoding: br\r\n\r\nok", True),
         (ANSWER + b"\r\no", False),
         (b"", False),
     ],
 )
-async def test_what_was_answered_is_not_sent_twice(answer: bytes, is_final: bool) -> None:
+async def test_a_post_that_was_answered_is_not_retried(answer: bytes, is_final: bool) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(answer)

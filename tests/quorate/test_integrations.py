@@ -1,5 +1,5 @@
-"""Jobs as Sentry, OpenTelemetry, Prometheus, `logging` and structlog see them, with the real
-packages and nothing of a network."""
+"""Tests the integrations with Sentry, OpenTelemetry, Prometheus, `logging` and structlog, using the
+real packages but no external service."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_trace_travels_behind_any_payload(payload: bytes) -> None:
 
 @pytest.fixture(scope="module")
 def told(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[dict[str, Any]]]:
-    """What a watched program has told, by kind."""
+    """Runs `watched_tasks` in a subprocess, and returns its spans, events and jobs, by kind."""
     for name in ("sentry_sdk", "opentelemetry.sdk"):
         pytest.importorskip(name, reason=f"{name} is not installed")
     folder = tmp_path_factory.mktemp("watched")
@@ -132,7 +132,7 @@ async def in_loop(number: int) -> None:
         raise ValueError("three")
 
 
-async def test_each_line_says_which_job_it_is_of() -> None:
+async def test_each_log_line_names_its_job() -> None:
     lines = io.StringIO()
     handler = logging.StreamHandler(lines)
     handler.setFormatter(logging.Formatter("%(task)s/%(job_id)s/%(attempt)s/%(queue)s %(message)s"))
@@ -259,7 +259,7 @@ async def test_a_trace_goes_through_a_workflow(quorate_node: str) -> None:
 
 
 async def test_nodes_that_refuse_a_trace_take_the_jobs(quorate_node: str) -> None:
-    """An earlier release refuses the field, and this one what is no trace."""
+    """An earlier release refuses the field itself. An invalid value causes a refusal here too."""
     watchers.watch(InTrace("00-0"))
     async with Client(quorate_node) as client:
         one, two = JobRequest(name="t", payload=Raw(b"7"), queue="nobody"), JobRequest(name="t")

@@ -1,4 +1,4 @@
-"""What Python says of jobs that wait for others or follow their end."""
+"""Tests `depends_on` and follow-up jobs (`on_success`, `on_failure`) in the SDK."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def test_a_successor_that_could_not_run_is_refused_at_once() -> None:
     with pytest.raises(PayloadInvalid, match=r"refund.*required field `order`.*job: quorate.Ended"):
         charge.job(7, on_failure=refund)
     with pytest.raises(PayloadInvalid, match=r"refund.*missing required field `job`"):
-        await refund.submit(7)  # follows nobody
+        await refund.submit(7)  # The argument `job` is missing.
 
 
 async def test_a_task_may_take_the_job_that_it_follows_alone() -> None:
@@ -72,7 +72,7 @@ async def test_a_task_may_take_the_job_that_it_follows_alone() -> None:
     assert await run_task(alert, payload) == "3 no money"
 
 
-def test_what_cannot_follow_is_refused() -> None:
+def test_invalid_follow_ups_and_dependencies_are_refused() -> None:
     with pytest.raises(TypeError, match="on_failure takes a task"):
         job_request("t", None, {"on_failure": 7})
     for wrong in (17, [17]):
@@ -81,7 +81,7 @@ def test_what_cannot_follow_is_refused() -> None:
 
 
 async def test_a_successor_with_one_parameter_gets_its_value() -> None:
-    """It need not take the job that has ended, and then its payload would be no object."""
+    """The task has no `job` parameter, so its usual payload would be a bare value."""
     async with local_node() as url:
         app, got = Scheduler(url), asyncio.Queue[object]()
         await app.client.upgrade()
@@ -117,8 +117,8 @@ def test_a_request_that_has_been_a_successor_is_submitted_as_before() -> None:
     assert wire(request)["payload"] == 7
 
 
-def test_a_value_that_would_not_reach_its_parameter_is_refused_with_the_cure() -> None:
-    """The first would get the whole object for its order."""
+def test_a_follow_up_whose_argument_would_be_lost_is_refused_with_a_hint() -> None:
+    """For example, `refund` would receive the whole payload object as `order`."""
     app = Scheduler("http://127.0.0.1:1")
 
     @app.task()

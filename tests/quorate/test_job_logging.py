@@ -1,4 +1,4 @@
-"""What jobs say ends up in their logs, and each failed attempt is one ERROR record."""
+"""Tests that a job's log captures its output, and that each failed attempt logs one ERROR."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def failures(caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
 
 @pytest.fixture
 def stdout() -> Iterator[None]:
-    """As it was before."""
+    """Restores `sys.stdout` after the test."""
     before = sys.stdout
     yield
     sys.stdout = before
@@ -142,7 +142,7 @@ def test_json_lines_have_utc_times_the_given_fields_and_the_exception() -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
 def test_a_worker_prints_any_text(encoding: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Names of files may hold bytes that are no UTF-8, and containers often know ASCII only."""
+    """File names may not be valid UTF-8, and containers often use an ASCII locale."""
     written = io.BytesIO()
     monkeypatch.setattr("sys.stdout", io.TextIOWrapper(written, encoding=encoding))
     print_any_text()
@@ -151,7 +151,7 @@ def test_a_worker_prints_any_text(encoding: str, monkeypatch: pytest.MonkeyPatch
 
 
 class Broken:
-    """As a row of a database whose session has been closed."""
+    """An object that cannot be printed, like an ORM row whose session is closed."""
 
     def __str__(self) -> str:
         raise LookupError("no session")

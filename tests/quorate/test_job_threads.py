@@ -1,4 +1,4 @@
-"""Threads of plain functions: no more than functions at a time, whatever they end with."""
+"""Tests that `JobThreads` uses one thread per concurrent function and reuses its threads."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_whatever_a_function_raises_is_its_outcome_and_costs_no_thread() -
 
 
 async def test_a_function_whose_end_nobody_awaits_does_no_harm() -> None:
-    others = {*threading.enumerate()}  # of workers whose functions never end
+    others = {*threading.enumerate()}  # Earlier tests may have left threads that never end.
     threads, may_end = JobThreads(), threading.Event()
     given_up = threads.run(may_end.wait)
     given_up.cancel()

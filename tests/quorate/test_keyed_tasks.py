@@ -1,4 +1,4 @@
-"""Keys of a task follow from what its jobs are called with."""
+"""Tests that a task's limit keys and costs are computed from the arguments of each job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Outputs that are too large for the cluster go through a store, and nobody notices."""
+"""Tests that outputs too large for the cluster pass transparently through an external store."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ MIB = 1 << 20
 
 
 class Flaky(MemoryFileSystem):  # type: ignore[misc]
-    """A store that is down at times, and does not take everything."""
+    """An in-memory store that can be made to fail."""
 
     protocol = "flaky"
     cachable = False
@@ -55,7 +55,7 @@ class Flaky(MemoryFileSystem):  # type: ignore[misc]
 
     @classmethod
     def fail(cls, count: int, error: Exception) -> None:
-        """The next calls."""
+        """Makes the next `count` reads or writes raise `error`."""
         cls.failures[:] = [error] * count
 
     @classmethod
@@ -124,7 +124,7 @@ async def test_a_step_gets_six_mebibytes_of_the_one_before(
         assert job_id is not None
         handle = app.handle(job_id)
         assert (await handle.result(10))[1] == pages
-        async with Client(url) as other:  # which does not know where they are
+        async with Client(url) as other:  # This client has no store configured.
             assert await other.handle(job_id).result(10) == stored
             with pytest.raises(OutputElsewhere, match="set QUORATE_LARGE_OUTPUTS"):
                 await other.handle(job_id).reading(list).result(10)
@@ -195,7 +195,7 @@ async def test_every_kind_of_task_and_no_secret_in_a_file(
     assert [json.loads(each) for each in files] == [["(hidden)", *["-" * 1_000] * 3_000]] * 3
 
 
-async def test_what_the_cluster_looks_into_stays_there_and_what_it_refuses_does_not(
+async def test_outputs_that_a_workflow_inspects_stay_in_the_cluster_up_to_a_limit(
     url: str, tmp_path: Path
 ) -> None:
     app = Scheduler(url, retry_seconds=10, large_outputs=f"file://{tmp_path}")
@@ -216,7 +216,7 @@ async def test_what_the_cluster_looks_into_stays_there_and_what_it_refuses_does_
         return len(letters)
 
     async def ends(size: int, *steps: dict[str, Any]) -> tuple[Any, Any]:
-        """What is kept of the output, and why the last step failed."""
+        """Returns whether the output stayed in the cluster, and why the last step failed."""
         begun = [step("a", "numbers", payload=size), *steps]
         view = await app.client.workflows.submit("flow", begun)
         view = await app.client.workflows.get(view.id, wait=60)
@@ -241,7 +241,7 @@ async def test_what_the_cluster_looks_into_stays_there_and_what_it_refuses_does_
         assert (kept, reason[:42]) == (False, "nobody can go through what step a returned")
         kept, reason = await ends(5 * MIB, asks)
         assert (kept, reason[:39]) == (False, "nobody can tell whether step a returned")
-        # What items return is nobody's, whatever is asked of their step.
+        # A condition on a fan-out step does not read the outputs of its items.
         rest = {"step": "i", "when": {"pointer": "/failed", "op": "==", "value": 0}}
         items = step("i", "numbers", each=[100_000])
         assert await ends(10, items, step("b", "simulate", payload={}, after=[rest])) == (
@@ -254,7 +254,7 @@ async def test_what_the_cluster_looks_into_stays_there_and_what_it_refuses_does_
     await app.close()
 
 
-async def test_a_store_that_is_down_puts_jobs_off_and_a_file_that_is_gone_fails_them(
+async def test_a_store_outage_defers_jobs_and_a_missing_file_fails_them(
     url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.AGAIN_SECONDS", 0.01)
@@ -276,7 +276,7 @@ async def test_a_store_that_is_down_puts_jobs_off_and_a_file_that_is_gone_fails_
         flaky.fail(5, ConnectionError("no route"))  # each attempt asks twice
         job = await write.submit()
         assert len(await job.result(60)) == 2 * MIB
-        assert told == ["write"]  # what it has done is kept for the store
+        assert told == ["write"]  # The task did not run again during the outage.
         stored = (await job.job()).output
         flaky.fail(5, ConnectionError("no route"))
         later = await size.submit(stored)
@@ -290,13 +290,13 @@ async def test_a_store_that_is_down_puts_jobs_off_and_a_file_that_is_gone_fails_
             await (await app.submit("size", {"text": stored}, max_retries=5)).result(60)
         with pytest.raises(OutputMissing):
             await job.result(60)
-        flaky.fail(2, PermissionError("read-only key"))  # which waiting does not change
+        flaky.fail(2, PermissionError("read-only key"))  # Waiting would not fix this error.
         with pytest.raises(JobFailed, match="cannot be written to flaky://outputs: read-only key"):
             await (await write.submit()).result(60)
     await app.close()
 
 
-async def test_many_jobs_wait_for_a_store_of_which_one_asks_whether_it_is_back(
+async def test_many_jobs_wait_out_a_store_outage_that_is_logged_once(
     url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.POLL_SECONDS", 0.01)
@@ -323,7 +323,7 @@ async def test_many_jobs_wait_for_a_store_of_which_one_asks_whether_it_is_back(
     assert "answers again" in told[1]
 
 
-async def test_a_job_that_is_soon_out_of_time_is_put_off_when_the_store_is_down(
+async def test_a_job_that_cannot_wait_for_the_store_is_deferred(
     flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.HOLD_SECONDS", 0.0)
@@ -339,7 +339,7 @@ NAME = f"7-1-{'ab' * 16}.json"
 
 
 def written(outputs: LargeOutputs, value: Any) -> str:
-    """The reference to it."""
+    """Stores `value`, and returns the reference to it."""
     return outputs.put(7, 1, json.dumps(value).encode()).decode()
 
 
@@ -377,7 +377,7 @@ def test_references_anywhere_are_replaced_and_all_else_stays_as_it_is(tmp_path: 
         "",
     ],
 )
-def test_nothing_is_read_but_what_workers_wrote_there(
+def test_references_to_anything_but_the_stores_outputs_are_refused(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def asked(*_: Any, **__: Any) -> None:
@@ -396,7 +396,7 @@ def test_nothing_is_read_but_what_workers_wrote_there(
 
 
 def test_decoding_a_large_value_waits_for_no_garbage_collection() -> None:
-    """It would go through all that has been decoded again and again, and the loop stands still."""
+    """The collector would scan the decoded objects again and again, and block the event loop."""
     text = b"[" + b'{"a":[]},' * 200_000 + b"{}]"
     phases: list[str] = []
 
@@ -409,7 +409,7 @@ def test_decoding_a_large_value_waits_for_no_garbage_collection() -> None:
     gc.callbacks.append(note)
     try:
         value = decode(text)
-        count = len(phases)  # what is made after this may lead to a collection
+        count = len(phases)  # Later allocations may trigger a collection.
     finally:
         gc.callbacks.remove(note)
     assert (len(value), count, gc.isenabled()) == (200_001, 0, True)
@@ -426,7 +426,7 @@ def test_a_reference_that_lies_about_the_size_is_refused(tmp_path: Path) -> None
             outputs.fill(json.dumps(references).encode())
 
 
-async def test_without_the_option_all_is_as_it_was(
+async def test_without_a_store_large_outputs_fail_with_a_hint(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("QUORATE_LARGE_OUTPUTS", raising=False)
@@ -461,13 +461,13 @@ async def test_without_the_option_all_is_as_it_was(
         ("https://example.org/outputs", "HTTP addresses are read-only"),
     ],
 )
-def test_an_address_that_cannot_work_is_told_at_once(address: str, told: str) -> None:
+def test_an_invalid_store_address_is_refused_at_once(address: str, told: str) -> None:
     with pytest.raises(ValueError, match=told) as raised:
         Worker(large_outputs=address)
     assert "secret" not in str(raised.value)
 
 
-def test_a_missing_library_is_told_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_library_gives_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "fsspec", None)
     with pytest.raises(ValueError, match=r"pip install 'quorate\[stores\]'"):
         Worker(large_outputs="s3://bucket/outputs")

@@ -1,4 +1,4 @@
-"""Payloads that are too large for the cluster go through the store, and go with their jobs."""
+"""Tests that large payloads pass through an external store, and are deleted with their jobs."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def files(folder: Path) -> set[str]:
 
 
 async def forget(node: Node) -> None:
-    """All that has ended, as after the time for which it is kept."""
+    """Prunes all finished jobs from the history, as if their retention time had passed."""
     await node.history.flushed(node.raft.applied_index)
     node.history._writer_store.prune(1 << 60, 1_000)
 
@@ -101,7 +101,7 @@ async def test_every_way_to_submit_takes_a_large_payload(
         job = await size.submit(LONG, more=5)
         assert await job.result(60) == MIB + 5
         payload = (await job.job()).payload
-        assert payload["more"] == 5  # which people see as before
+        assert payload["more"] == 5  # Small arguments stay readable in the job.
         assert payload["text"]["bytes"] == 2 * MIB + 2
         lines = [{"text": "x" * 90}] * 5_000
         jobs = await join.submit_many([lines, lines[:1], lines])
@@ -132,7 +132,7 @@ async def test_every_way_to_submit_takes_a_large_payload(
     await app.close()
 
 
-async def test_without_a_store_a_large_payload_is_refused_with_the_cure(
+async def test_without_a_store_a_large_payload_is_refused_with_a_hint(
     app: Scheduler, tmp_path: Path
 ) -> None:
     async with Client(app.nodes) as client:
@@ -140,16 +140,16 @@ async def test_without_a_store_a_large_payload_is_refused_with_the_cure(
             await client.submit("t", LONG)
     with pytest.raises(
         PayloadTooLarge, match="put its address in the payload"
-    ):  # a store is no help
+    ):  # Schedules cannot use the store.
         await app.client.schedules.create("t", every=60, payload=LONG)
-    # Nobody would look for the secret in a file.
+    # A secret reference inside a stored file would never be resolved.
     with pytest.raises(PayloadTooLarge):
         await app.submit("t", {"text": LONG + "secret://stripe"})
     assert not (tmp_path / "store").exists()
     await app.close()
 
 
-async def test_files_go_once_nothing_refers_to_them(
+async def test_files_are_deleted_once_nothing_refers_to_them(
     node: Node, app: Scheduler, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @app.task()
@@ -161,13 +161,13 @@ async def test_files_go_once_nothing_refers_to_them(
         job = await double.submit(LONG)
         assert await job.result(60) == 2 * LONG
     mark = (await app.client._large_payloads._store_info()).view.mark
-    later = await double.submit(LONG, delay="30d")  # nobody has marked what this one needs
+    later = await double.submit(LONG, delay="30d")  # Its `.used` marker is deleted below.
     clone = await double.submit_whole((await later.job()).payload, {"delay": "30d"})
     passed_on = await double.submit_whole((await job.job()).output, {"delay": "30d"})
     for name in files(tmp_path):
         if name.endswith(".used") and not name.startswith(f"{job.id}-"):
             (tmp_path / "store" / name).unlink()
-    outputs.put(int(job.id), 9, b"1", mark)  # its worker was killed before it could tell
+    outputs.put(int(job.id), 9, b"1", mark)  # Its worker was killed before reporting.
     outputs.put_payload(10**12, b"1", mark)  # is about to be submitted
     kept = {
         json.loads(reference)["$stored"].rpartition("/")[2]
@@ -182,7 +182,7 @@ async def test_files_go_once_nothing_refers_to_them(
     await forget(node)
     assert (await sweep(app)).left == 0
     left = files(tmp_path)
-    assert len(before - left) == 3  # the first payload, its mark, and the attempt without an end
+    assert len(before - left) == 3  # The first payload, its marker, and the unreported attempt.
     assert kept | {"notes.txt"} < left
     for each in (later, clone, passed_on):
         await each.cancel()
@@ -232,7 +232,7 @@ class Bucket(MemoryFileSystem):  # type: ignore[misc]
         super().rm_file(path)
 
 
-async def test_what_cannot_be_removed_goes_the_next_time(
+async def test_files_that_cannot_be_removed_are_removed_by_the_next_sweep(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Bucket, "store", {})

@@ -1,4 +1,4 @@
-"""Annotations that name what is defined further down, as Python 3.14 allows without quotes."""
+"""Tests annotations with unquoted forward references, which Python 3.14 allows."""
 # ruff: noqa: F821
 
 import sys

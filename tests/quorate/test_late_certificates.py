@@ -1,4 +1,4 @@
-"""The certificates of the system are read for the first connection that needs them."""
+"""Tests that the system's CA certificates are loaded only when a connection first needs them."""
 
 from __future__ import annotations
 

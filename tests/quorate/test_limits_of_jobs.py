@@ -1,4 +1,4 @@
-"""Jobs get no more than a worker allows them."""
+"""Tests a worker's resource limits for jobs, and its restrictions on built-in tasks."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def command(observed: ObservedNode, text: str) -> dict[str, Any]:
     return await observed.finished(job_id)
 
 
-async def test_commands_have_limits_and_signals_as_ever(
+async def test_commands_get_the_limits_and_default_signal_handling(
     observed: ObservedNode, start_worker: StartWorker
 ) -> None:
     await start_worker(limits=LIMITS)
@@ -89,7 +89,7 @@ async def test_a_sandbox_writes_temporary_files_only(
     assert not (HERE / "file").exists()
 
 
-async def test_functions_with_a_process_have_them_too(
+async def test_process_tasks_get_the_limits(
     observed: ObservedNode,
     start_worker: StartWorker,
     tmp_path: Path,
@@ -131,7 +131,7 @@ async def test_functions_with_a_process_are_in_the_sandbox_too(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="no other system has such a killer")
-async def test_a_machine_without_memory_ends_a_job_before_its_worker(
+async def test_the_oom_killer_prefers_a_job_to_its_worker(
     observed: ObservedNode, start_worker: StartWorker
 ) -> None:
     own = int(Path("/proc/self/oom_score_adj").read_text())
@@ -151,7 +151,7 @@ async def test_commands_can_be_bound_to_queues(
     offers = {link.offer["name"]: link.offer for link in observed.streams}
     assert (offers["w"]["queues"], offers["w"]["tasks"]) == (["default"], ["http", "simulate"])
     assert (offers["w-command"]["queues"], offers["w-command"]["tasks"]) == (["ops"], ["command"])
-    assert offers["w-command"]["labels"] == {"zone": "eu"}  # and not the same two cores again
+    assert offers["w-command"]["labels"] == {"zone": "eu"}  # The resources are not offered twice.
     assert len(offers["w"]["labels"]) == 2
     first, second = built_in_task_warnings([worker, *worker.beside])
     assert first.startswith("whoever may submit to default can send HTTP requests")
@@ -183,7 +183,7 @@ async def test_built_in_tasks_can_be_switched_off(
         ({"limits": JobLimits(memory_bytes=1)}, "limits for jobs do not work on this system"),
     ],
 )
-def test_what_makes_no_sense_is_refused_before_a_job_comes(
+def test_invalid_worker_options_are_refused_at_construction(
     options: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(ValueError, match=re.escape(said)):

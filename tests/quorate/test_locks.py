@@ -1,4 +1,4 @@
-"""Locks from Python, against a real node."""
+"""Tests `app.lock` against a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Calls whose first answer is lost: they say what is so, not what the second request met."""
+"""Tests calls whose first response is lost. The client must report the outcome of the call, not the
+conflict that its retry runs into."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ STEPS = [{"id": "a", "name": "t"}]
 
 
 class Wire:
-    """Loses so many answers to changes that were made."""
+    """Drops the next `loses` responses to writes, after the node has processed them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.loses = 0
@@ -46,11 +47,11 @@ async def client() -> AsyncIterator[Client]:
         yield client
 
 
-async def test_what_was_cancelled_is_cancelled(client: Client, wire: Wire) -> None:
+async def test_a_cancellation_whose_response_is_lost_succeeds(client: Client, wire: Wire) -> None:
     handle = await client.submit("t")
     wire.loses = 2
     assert (await handle.cancel()).status == "cancelled"
-    with pytest.raises(Conflict):  # nothing was lost: somebody else did it
+    with pytest.raises(Conflict):  # No response was lost, so this conflict is real.
         await handle.cancel()
     ids = [(await client.submit("t")).id for _ in range(2)]
     wire.loses = 1
@@ -66,7 +67,7 @@ async def test_what_was_cancelled_is_cancelled(client: Client, wire: Wire) -> No
         await client.workflows.cancel(flow.id)
 
 
-async def test_the_command_line_knows_it_too(
+async def test_the_cli_cancels_a_job_despite_a_lost_response(
     client: Client, wire: Wire, capsys: pytest.CaptureFixture[str]
 ) -> None:
     job = await client.submit("t")
@@ -76,7 +77,7 @@ async def test_the_command_line_knows_it_too(
     assert '"cancelled"' in capsys.readouterr().out
 
 
-async def test_what_was_deleted_is_gone(client: Client, wire: Wire) -> None:
+async def test_a_deletion_whose_response_is_lost_succeeds(client: Client, wire: Wire) -> None:
     await client.schedules.create("t", "@daily", id="nightly")
     await client.calendars.create("days", ["2030-01-01"])
     await client.locks.acquire("door", "me")
@@ -91,7 +92,7 @@ async def test_what_was_deleted_is_gone(client: Client, wire: Wire) -> None:
             await delete()
 
 
-async def test_how_many_it_were_is_not_guessed(client: Client, wire: Wire) -> None:
+async def test_a_lost_count_raises_outcome_unknown(client: Client, wire: Wire) -> None:
     wire.loses = 1
     with pytest.raises(OutcomeUnknown):
         await client.jobs.cancel_many(tag="old")
@@ -107,7 +108,7 @@ async def test_a_job_that_started_may_have_been_changed_before(
     ask = Transport._send_once
 
     async def begun(transport: Transport, node: str, method: str, path: str, **more: Any) -> Any:
-        """Between the change, whose answer is lost, and its repetition the job is over."""
+        """Loses the response to the change, and ends the job before the retry."""
         if method != "PATCH" or (await job.status()) == "cancelled":
             return await ask(transport, node, method, path, **more)
         await ask(transport, node, method, path, **more)

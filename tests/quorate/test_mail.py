@@ -1,4 +1,4 @@
-"""E-mail goes out through the same door, and texts of users stay in its body."""
+"""Tests email delivery: address rules, SMTP errors, TLS and header injection."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ REFUSALS = [
     ("RCPT", "450 Greylisted", False),
     ("RCPT", "550 no such user", True),
     ("RCPT", "552 too many receivers", False),
-    ("GREETING", "554 no service here", False),  # nothing was said of the mail
+    ("GREETING", "554 no service here", False),  # This refusal is not about the message.
     ("GREETING", "421 too busy", False),
     ("TEXT", CLOSE, False),
 ]
 
 
 @pytest.mark.parametrize(("word", "answer", "is_final"), REFUSALS)
-async def test_the_code_says_whether_it_is_for_good(word: str, answer: str, is_final: bool) -> None:
+async def test_the_smtp_code_decides_on_a_retry(word: str, answer: str, is_final: bool) -> None:
     async with mail_server({word: [answer]}) as (server, port):
         error = await refusal(one := delivery(port))
     assert error.is_final == is_final
@@ -84,13 +84,13 @@ async def test_each_receiver_gets_it_once() -> None:
 
 
 @pytest.mark.parametrize("answer", [CLOSE, SILENCE, "500 what"])
-async def test_nothing_is_an_error_once_it_is_taken(answer: str) -> None:
+async def test_errors_after_the_mail_was_accepted_are_ignored(answer: str) -> None:
     async with mail_server({"QUIT": [answer]}) as (server, port):
         await asyncio.to_thread(delivery(port).run)
     assert len(server.mails) == 1
 
 
-async def test_who_has_no_time_left_leaves_a_silent_server() -> None:
+async def test_give_up_interrupts_a_delivery_to_a_silent_server() -> None:
     async with mail_server({"MAIL": [SILENCE]}) as (server, port):
         one = delivery(port)
         trying = asyncio.create_task(refusal(one))
@@ -100,7 +100,7 @@ async def test_who_has_no_time_left_leaves_a_silent_server() -> None:
 
 
 async def test_the_next_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody listens at the first, and the second has no time."""
+    """The first address refuses the connection, and the server at the second is busy."""
     async with mail_server() as (server, port):
         async with mail_server({"GREETING": ["421 busy"]}, host="127.0.0.3", port=port):
             look_up = socket.getaddrinfo
@@ -137,7 +137,7 @@ async def test_a_server_on_this_machine_needs_no_signed_certificate(
         assert "certificate verify failed" in str(await refusal(delivery(port, url=url)))
 
 
-async def test_the_server_is_asked_only_where_it_may_be() -> None:
+async def test_a_server_outside_the_allowed_addresses_is_not_contacted() -> None:
     async with mail_server() as (server, port):
         error = await refusal(delivery(port, rules="10.0.0.0/8"))
     assert "not resolve to an allowed address" in str(error)

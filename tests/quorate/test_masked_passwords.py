@@ -1,4 +1,4 @@
-"""A password in a node's address, or in that of a job's request, is in no error, log or bundle."""
+"""Tests that a password in a node's or a request's URL appears in no error, log or bundle."""
 
 from __future__ import annotations
 

@@ -89,7 +89,7 @@ async def test_the_default_tools_are_few_and_only_read() -> None:
         assert (await result(session, "get_job", job_id=job.id))["status"] == "pending"
 
 
-async def test_write_adds_what_an_operator_does() -> None:
+async def test_the_write_flag_adds_the_operator_tools() -> None:
     async with local_node() as url, Client(url) as client, assistant(url, "--write") as session:
         tools = await listed(session)
         assert [*tools] == [*TOOLS]

@@ -1,4 +1,4 @@
-"""What jobs use is known where a worker has a price, and as far as it can be told."""
+"""Tests that a worker with a price measures the CPU time and memory of its jobs."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def in_a_process(size: int) -> None:
 async def test_jobs_without_a_slot_do_not_pay(
     tmp_path: Path, protocol: Literal["stream", "poll"]
 ) -> None:
-    """So they pay about what the worker costs, and not five times as much."""
+    """The jobs' total cost stays close to the cost of the worker, instead of five times that."""
     async with local_node(tmp_path) as url:
         shop = Scheduler(url, retry_seconds=10)
 
@@ -82,7 +82,7 @@ async def test_jobs_without_a_slot_do_not_pay(
 @pytest.mark.parametrize(
     ("price", "protocol"), [(None, "stream"), ("0.12/h", "stream"), ("0.12/h", "poll")]
 )
-async def test_what_jobs_use(
+async def test_each_kind_of_task_reports_its_usage(
     tmp_path: Path, price: str | None, protocol: Literal["stream", "poll"]
 ) -> None:
     async with local_node(tmp_path) as url, Client(url) as client:
@@ -107,14 +107,14 @@ async def test_what_jobs_use(
         assert loop["cpu_seconds"] > 0
         assert command["cpu_seconds"] > 0
         assert loop["memory_bytes"] is thread["memory_bytes"] is command["memory_bytes"] is None
-        if large["memory_bytes"] is not None:  # Linux tells
+        if large["memory_bytes"] is not None:  # Linux reports it.
             assert large["memory_bytes"] > small["memory_bytes"] + HELD_BYTES / 2
 
 
-async def test_jobs_on_the_loop_are_told_their_own_steps_only(
+async def test_async_jobs_are_charged_only_their_own_cpu_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The clocks are moved by these jobs only, and the thread has a core half of the time."""
+    """Only these jobs advance the fake clocks. The thread is on a CPU half of the time."""
     clock = SimpleNamespace(
         ns=10**9, thread_time_ns=lambda: clock.ns, perf_counter_ns=lambda: 2 * clock.ns
     )
@@ -152,7 +152,7 @@ async def test_jobs_on_the_loop_are_told_their_own_steps_only(
 async def test_a_measured_function_waits_for_other_jobs_and_is_stopped_in_time(
     tmp_path: Path,
 ) -> None:
-    """What looks into a coroutine, or interrupts it, gets through the meter."""
+    """Inspection and cancellation of a coroutine pass through the wrapper that measures it."""
     async with local_node(tmp_path) as url:
         shop, cleaned = Scheduler(url, retry_seconds=10), asyncio.Event()
 
@@ -179,7 +179,7 @@ async def test_a_measured_function_waits_for_other_jobs_and_is_stopped_in_time(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others count memory otherwise")
-async def test_a_command_that_holds_more_than_its_worker_tells_its_peak(tmp_path: Path) -> None:
+async def test_a_command_larger_than_its_worker_reports_its_peak_memory(tmp_path: Path) -> None:
     size = measuring._peak_bytes() + HELD_BYTES
     async with (
         local_node(tmp_path) as url,

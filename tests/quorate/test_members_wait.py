@@ -1,4 +1,4 @@
-"""What whoever adds a node is told while it does not vote."""
+"""Tests the messages of `wait_voting` while a new node is not yet a voter."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorate.errors import NotCaughtUp
 
 
 class Told(Members):
-    """A cluster that says this of its new member."""
+    """A fake `Members` API that lists one joining member with the given fields."""
 
     def __init__(self, **said: Any) -> None:
         self.said = MemberView(id="n4:7001", standing="joining", **said)
@@ -27,7 +27,7 @@ async def test_a_full_disk_is_named_at_once() -> None:
         await Told(connected=True, disk_full=True).wait_voting("n4:7001", 60)
 
 
-async def test_a_node_that_does_not_run_is_told_of_before_the_time_is_up(
+async def test_a_node_that_is_not_running_is_reported_before_the_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(members, "SILENT_S", 0.0)

@@ -1,4 +1,4 @@
-"""A payload of null is None, one that was left out is the parameter's default."""
+"""Tests that a null payload becomes None, and an omitted one becomes the parameter's default."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def shown(x: int | None = 5) -> int | None:
 """
 
 
-def test_only_a_given_null_is_kept_with_a_blank() -> None:
+def test_only_an_explicit_null_is_marked() -> None:
     assert (mark_explicit_null(b"null"), mark_explicit_null(b'"null"')) == (NULL, b'"null"')
     assert json.loads(NULL) is json.loads(ABSENT) is None
 
 
-async def test_null_is_none_where_the_parameter_knows_it() -> None:
+async def test_null_is_none_if_the_annotation_allows_none() -> None:
     scheduler = Scheduler("http://127.0.0.1:1")
 
     @scheduler.task()

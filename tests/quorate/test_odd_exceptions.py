@@ -1,4 +1,4 @@
-"""Exceptions that tell of themselves in their own way: the job fails, and its slot is free."""
+"""Tests that an exception with unusual behaviour only fails its job, and the slot is freed."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def chain(length: int) -> BaseException:
         chain(EXCEPTIONS_MAX + 1),
     ],
 )
-def test_of_very_many_exceptions_the_nearest_are_told(error: BaseException) -> None:
+def test_a_traceback_with_too_many_exceptions_is_truncated(error: BaseException) -> None:
     text = short_traceback(error)
     assert str(error) in text
     assert text.count("ValueError") < 20
@@ -102,13 +102,13 @@ def test_of_very_many_exceptions_the_nearest_are_told(error: BaseException) -> N
     )
 
 
-def test_a_few_exceptions_are_told_as_python_does() -> None:
+def test_a_short_exception_chain_is_formatted_as_by_python() -> None:
     text = short_traceback(chain(2))
     assert text.startswith("ValueError: the first\n\nDuring handling of the above")
 
 
 @simulation()
-async def test_a_very_long_message_leaves_the_place_where_it_was_raised(
+async def test_a_very_long_message_does_not_displace_the_traceback(
     cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     @cluster.app.task(max_retries=0)

@@ -1,4 +1,4 @@
-"""What needs no node leaves the CPU to those that serve beside it, and goes on for nobody."""
+"""Tests that offline commands run at a low CPU priority and stop when their parent dies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LOWEST = 19
 
 
 @pytest.mark.skipif(not hasattr(os, "nice"), reason="no priorities like these")
-def test_commands_about_the_past_have_a_low_priority(tmp_path: Path) -> None:
+def test_offline_commands_have_a_low_priority(tmp_path: Path) -> None:
     tmp_path.joinpath("telling.py").write_text("import os\nprint(os.nice(0))\n")
     argv = [sys.executable, "-m", "quorate.cli.processes.run_server_module", "telling"]
     paths = os.pathsep.join([str(tmp_path), *sys.path])
@@ -34,7 +34,7 @@ ASKING = "import subprocess, sys; subprocess.run([sys.executable, *sys.argv[1:]]
 
 
 @pytest.mark.skipif(not hasattr(signal, "pause"), reason="no signals like these")
-def test_what_a_killed_command_had_asked_for_ends_and_tidies_up(tmp_path: Path) -> None:
+def test_the_child_of_a_killed_command_exits_and_cleans_up(tmp_path: Path) -> None:
     tmp_path.joinpath("waiting.py").write_text("import signal" + WAITING)
     argv = [
         sys.executable,
@@ -50,5 +50,5 @@ def test_what_a_killed_command_had_asked_for_ends_and_tidies_up(tmp_path: Path) 
         folder = Path(asking.stdout.readline().strip())
         assert folder.is_dir()
         asking.kill()
-        assert asking.stdout.read() == ""  # once nobody can write to it any more
+        assert asking.stdout.read() == ""  # EOF means that the child has exited too.
     assert not folder.exists()

@@ -1,4 +1,4 @@
-"""What a job has started for itself runs again with it, and ends with it."""
+"""Tests that child jobs and workflows are retried and cancelled together with their parent."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def app() -> AsyncIterator[Scheduler]:
         await scheduler.close()
 
 
-async def test_a_retry_runs_again_what_had_failed_below(app: Scheduler) -> None:
+async def test_retrying_a_parent_reruns_its_failed_children(app: Scheduler) -> None:
     runs: list[str] = []
     is_repaired = False
     load = app.workflow("load")
@@ -57,7 +57,7 @@ async def test_a_retry_runs_again_what_had_failed_below(app: Scheduler) -> None:
         assert sorted(runs) == ["plain", "plain", "read", "write", "write"]
 
 
-async def test_a_retry_finds_what_the_cluster_has_forgotten(
+async def test_a_retry_finds_child_workflows_that_were_evicted_from_the_state(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.machine.workflows.table.KEPT_MAX", 1)

@@ -1,7 +1,6 @@
-"""Requests whose address users name: where they may lead, and what bounds them.
+"""Tests the address rules and the limits for outgoing requests to URLs that users supply.
 
-Everything here ends at servers on loopback: names are resolved by a table of the test.
-"""
+All requests go to servers on loopback, because the tests resolve names from their own table."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Table(AbstractResolver):
-    """Each look-up takes the next address of a name, the last one stays."""
+    """A resolver that returns a name's next address on each lookup, and then repeats the last."""
 
     def __init__(self, **names: list[str]) -> None:
         self._names = names
@@ -121,7 +120,7 @@ async def hello(request: web.Request) -> web.Response:
     ],
 )
 def test_addresses_have_a_scope(address: str, scopes: str) -> None:
-    """A look at figures: nothing is sent."""
+    """Only the rules are evaluated. Nothing is sent."""
     allowed = [scope for scope in ("any", "public") if AddressRules(scope).allow(address)]
     assert allowed == scopes.split()
 
@@ -151,7 +150,7 @@ WAYS = [
 ]  # fmt: skip
 
 
-async def test_no_way_to_write_this_machine_passes() -> None:
+async def test_every_spelling_of_localhost_is_refused() -> None:
     async with serving(hello, "127.0.0.1", "::1") as site, door("public") as outgoing:
         for way in WAYS:
             with pytest.raises(NotAllowed):
@@ -160,7 +159,7 @@ async def test_no_way_to_write_this_machine_passes() -> None:
 
 
 async def test_no_redirect_leads_to_this_machine() -> None:
-    """The first server may be asked, and sends on to each of these ways."""
+    """The first server is allowed, and redirects to each spelling in `WAYS`."""
 
     async def away(request: web.Request) -> web.Response:
         way = WAYS[int(request.query["way"])]
@@ -178,7 +177,7 @@ async def test_no_redirect_leads_to_this_machine() -> None:
         assert not site.met
 
 
-async def test_a_name_is_looked_at_where_it_leads_now() -> None:
+async def test_a_name_is_checked_each_time_it_is_resolved() -> None:
     """The first look-up is fine, the next one leads elsewhere."""
     turning = ["127.0.0.1", "127.0.0.2"]
     async with serving(hello, *turning) as site:
@@ -191,7 +190,7 @@ async def test_a_name_is_looked_at_where_it_leads_now() -> None:
         assert site.met == {"127.0.0.1": 1}
 
 
-async def test_a_redirect_is_looked_at_like_the_request() -> None:
+async def test_a_redirect_is_checked_like_the_request() -> None:
     async def away(request: web.Request) -> web.Response:
         return web.Response(status=307, headers={"Location": f"http://127.0.0.2:{site.port}/"})
 
@@ -252,13 +251,13 @@ async def test_size_and_time_are_bounded() -> None:
 
 
 @pytest.mark.parametrize("url", ["file:///etc/passwd", "http://", "http://[", "http://a:99999/"])
-async def test_what_is_no_address_is_refused(url: str) -> None:
+async def test_an_invalid_url_is_refused(url: str) -> None:
     async with door() as outgoing:
         with pytest.raises(NotAllowed):
             await outgoing.send("GET", url)
 
 
-async def test_a_job_is_told_without_its_secrets() -> None:
+async def test_the_error_of_a_refused_request_hides_credentials() -> None:
     async with serving(hello) as site:
         tools = Tools(1)
         tools.http_to = AddressRules("public")
@@ -271,8 +270,8 @@ async def test_a_job_is_told_without_its_secrets() -> None:
         assert not site.met
 
 
-async def test_an_answer_without_sense_tells_nothing_of_the_address() -> None:
-    """Addresses of chats are secrets as a whole."""
+async def test_the_error_for_a_malformed_response_hides_the_url() -> None:
+    """The whole URL of a chat webhook is a secret."""
 
     async def babble(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -304,7 +303,7 @@ async def test_a_secret_in_an_address_may_have_any_character() -> None:
     assert output["body"] == [f"Basic {person}", {"t": word}]
 
 
-async def test_after_it_was_closed_it_opens_again() -> None:
+async def test_outgoing_can_be_used_again_after_close() -> None:
     async with serving(hello) as site:
         outgoing = Outgoing()
         for _ in range(2):

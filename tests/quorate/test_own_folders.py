@@ -1,4 +1,4 @@
-"""Temporary folders, and those of killed processes."""
+"""Tests that `OwnFolder` removes its temporary folder, and those left by killed processes."""
 
 from __future__ import annotations
 

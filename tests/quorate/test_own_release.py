@@ -1,4 +1,4 @@
-"""The release of the code that submits and runs jobs."""
+"""Tests the option `release`, which pins jobs to workers of one release of the application."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def release(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUORATE_RELEASE", "4f2c")
 
 
-def test_a_job_asks_for_the_release_of_who_submits_it() -> None:
+def test_a_job_requires_the_release_of_its_submitter() -> None:
     both = {"zone": "eu", RELEASE: "4f2c"}
     assert pay.job("ann").requires == both
     assert app._request(("pay", {"who": "ann"})).requires == both
@@ -46,7 +46,7 @@ def test_a_job_asks_for_the_release_of_who_submits_it() -> None:
     assert thank.with_options(release="same").job().requires == {RELEASE: "4f2c"}
 
 
-def test_what_the_cluster_starts_by_itself_outlives_releases() -> None:
+def test_compensations_and_schedules_are_not_pinned_to_a_release() -> None:
     undo = pay.undo_request()
     assert isinstance(undo, JobRequest)
     assert undo.requires is None
@@ -56,7 +56,7 @@ def test_what_the_cluster_starts_by_itself_outlives_releases() -> None:
         app.every(60, payload="ann", release="4f2c")(pay)
 
 
-def test_a_platform_may_say_it_and_nobody_may(
+def test_the_release_may_come_from_the_platform_or_be_missing(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("QUORATE_RELEASE", "")
@@ -74,7 +74,7 @@ def test_a_platform_may_say_it_and_nobody_may(
     assert Worker(app).labels == {}
 
 
-def test_a_worker_has_one_with_all_its_parts() -> None:
+def test_a_worker_and_its_companions_carry_the_release_label() -> None:
     worker = Worker(app, release="3a1b", labels={"zone": "eu"}, built_in_queues={"command": ["o"]})
     for each in (worker, *worker.beside):
         assert each.labels == {RELEASE: "3a1b", "zone": "eu"}

@@ -1,4 +1,5 @@
-"""What people type and save: every spelling has one meaning, or is refused with a reason."""
+"""Tests the parsing of durations, times, switches, sizes and text encodings. Ambiguous input is
+refused with a reason."""
 
 from __future__ import annotations
 
@@ -82,7 +83,7 @@ def test_a_time_may_name_its_zone(text: str, utc: str) -> None:
         ("", "cannot read"),
     ],
 )
-def test_a_time_that_is_not_sure_is_refused(text: str, reason: str) -> None:
+def test_an_ambiguous_or_invalid_time_is_refused(text: str, reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
         to_rfc3339(text)
 
@@ -104,7 +105,7 @@ def test_sizes_say_whether_a_kilobyte_is_1000_or_1024() -> None:
         parse_size("large")
 
 
-def test_values_of_variables_lose_what_files_of_them_put_around() -> None:
+def test_environment_values_lose_surrounding_quotes_and_whitespace() -> None:
     texts = ('"data/n1"', "data/n1\r", " 'data/n1' ", '"data/n1"\r', "data/n1")
     assert {bare(text) for text in texts} == {"data/n1"}
     assert bare('""') == ""
@@ -119,12 +120,12 @@ def test_unicode_is_read_as_it_was_saved(encoding: str) -> None:
     assert decode_text(TEXT.encode(encoding)) == TEXT
 
 
-def test_an_old_code_page_is_named_with_the_place() -> None:
+def test_invalid_text_is_reported_with_its_position_and_likely_encoding() -> None:
     raw = ("{\n" + TEXT[1:]).encode("cp1252")
     with pytest.raises(ValueError, match=r"0xfc in line 2, column 12.*Windows-1252.*Müller"):
         decode_text(raw)
     assert decode_text(TEXT.encode("latin-1"), "ISO-8859-1") == TEXT
-    assert decode_text(TEXT.encode(), "ISO-8859-1") == TEXT  # a header that is wrong hurts nobody
+    assert decode_text(TEXT.encode(), "ISO-8859-1") == TEXT  # A wrong declared charset is ignored.
     with pytest.raises(ValueError, match="not UTF-8"):
         decode_text(raw, "unicode_escape")
     with pytest.raises(ValueError, match="cut off within a character"):

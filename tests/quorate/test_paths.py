@@ -1,4 +1,4 @@
-"""Names in paths: any text that a path can have, and a clear word for the rest."""
+"""Tests that names are escaped in URL paths, and that names that cannot be sent are refused."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ COMMANDS = [
 
 @pytest.fixture
 def url() -> Iterator[str]:
-    """Of a server that nobody may ask."""
+    """The URL of a server that fails the test if anything connects to it."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield f"http://127.0.0.1:{server.getsockname()[1]}"
         server.setblocking(False)
@@ -50,7 +50,7 @@ async def test_a_name_that_no_path_can_have_is_sent_nowhere(name: str, url: str)
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_every_noun_says_that_its_name_is_missing(
+def test_every_command_refuses_an_empty_name(
     command: str, url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["--nodes", url, *command.split(), ""]) in (1, 2)

@@ -1,4 +1,4 @@
-"""An answer about thousands of jobs is waited for longer than others."""
+"""Tests that bulk operations and forecasts have longer timeouts than other requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MANY = (
 
 @pytest.fixture
 def patience(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """For how long each request would have waited."""
+    """Makes every request fail, and records its timeout."""
     found: list[float] = []
 
     async def request(*_: Any, answer_seconds: float = 0, **__: Any) -> None:
@@ -34,7 +34,7 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return found
 
 
-async def test_who_asks_for_thousands_waits_longer(patience: list[float]) -> None:
+async def test_bulk_requests_have_a_longer_timeout(patience: list[float]) -> None:
     few, many = ["1"], ["1"] * 1_001
     async with Client("http://127.0.0.1:1") as client:
         for ids in (few, many):
@@ -47,7 +47,7 @@ async def test_who_asks_for_thousands_waits_longer(patience: list[float]) -> Non
 
 
 @pytest.mark.parametrize("verb", ["replay", "purge"])
-async def test_the_command_for_dead_letters_does_so_too(
+async def test_the_dlq_command_uses_the_longer_timeout(
     patience: list[float], verb: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     argv = ["dlq", verb, "--all", "--nodes", "http://127.0.0.1:1"]
@@ -63,6 +63,6 @@ async def test_a_forecast_is_waited_for_as_long_as_a_node_takes(patience: list[f
     assert patience[0] > TIME_S
 
 
-def test_a_node_that_asks_the_leader_is_as_patient_as_its_client() -> None:
+def test_forwarding_to_the_leader_uses_the_same_timeout_as_the_client() -> None:
     patience = {row.path: row.forward_timeout_s for row in TABLE if row.method == "POST"}
     assert [patience[path] for path in MANY] == [MANY_SECONDS] * len(MANY)

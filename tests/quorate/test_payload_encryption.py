@@ -1,5 +1,5 @@
-"""What jobs of a tenant are given, return and write is on no disk in plain text, and whoever may
-see it notices nothing."""
+"""Tests that an encrypted tenant's payloads, outputs and logs never reach a disk as plain text, and
+that encryption is transparent to authorised clients."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from quorate.wire.triggered_jobs import StartedRequest
 
 FIRST, SECOND = "ab" * 32, "cd" * 32
 SEEN = "what-everybody-may-read"
-PLANTED = "planted"  # begins all that nobody may find
+PLANTED = "planted"  # Starts every text that must not be found on disk.
 LOOKALIKES = [
     f"qbox-v:red:{'A' * 64};", "qbox-t:red:QUJD", [{f"a qbox-t:red:{'A' * 64}; b": 1}, "qbox-"]
 ]  # fmt: skip
 
 
 async def set_up(url: str, *, encrypted: bool = True) -> tuple[Client, str, str]:
-    """The first admin with its key, and one for all of the tenant red."""
+    """Returns a client of the first admin, that admin's key, and an admin key of tenant red."""
     async with Client(url) as anybody:
         await anybody.upgrade()
         first = await anybody.access.init(grace=0)
@@ -63,7 +63,7 @@ def tasks(app: Scheduler) -> None:
         return len(str(value))
 
 
-async def test_nothing_that_jobs_say_is_on_any_disk(
+async def test_no_job_data_is_on_disk_in_plain_text(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     key = f"red={FIRST}"
@@ -137,7 +137,7 @@ async def test_nothing_that_jobs_say_is_on_any_disk(
                 assert "qbox" not in repr(found)
             await admin.backups.save(tmp_path / "backup.tar", history=True)
         await app.close()
-    # What the worker logs stays where its tasks run.
+    # The task logs belong to the worker's machine, so they are left out.
     said_by_node = str([r.getMessage() for r in caplog.records if "task" not in r.name])
     everything = [*pieces(tmp_path), ("log", said_by_node.encode())]
     assert sum(SEEN.encode() in data for _, data in everything) >= 2
@@ -225,10 +225,10 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
         await app.close()
 
 
-async def test_nothing_is_kept_of_what_comes_too_late(
+async def test_late_reports_are_not_stored_in_plain_text(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever is said of a job that has ended is refused or passed over, but by the log."""
+    """Late requests about a finished job are refused or ignored, but may reach the Raft log."""
     monkeypatch.setattr(backup_scheduler, "FLUSH_S", 0.05)
     monkeypatch.setattr(backup_scheduler, "CHECK_INTERVAL_S", 0.05)
     own = {"encryption_key": f"default={FIRST}", "backup_folder": tmp_path / "backups"}
@@ -286,7 +286,7 @@ async def test_nothing_is_kept_of_what_comes_too_late(
     assert not [name for name, data in everything if PLANTED.encode() in data], told
 
 
-async def test_nothing_that_starts_jobs_is_on_any_disk(tmp_path: Path) -> None:
+async def test_event_and_webhook_bodies_are_not_on_disk_in_plain_text(tmp_path: Path) -> None:
     async with local_node(tmp_path / "data", encryption_key=f"red={FIRST}") as url:
         admin, _, lead = await set_up(url)
         async with admin, Client(url, key=lead) as red, ClientSession() as web:

@@ -1,4 +1,4 @@
-"""What a job sends before it returns, from `ctx.send` to `job.stream()`, with a real node."""
+"""Tests stream chunks from `ctx.send` to `job.stream()`, with a real node."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def without_waiting(count: int, ctx: Context) -> None:
         ctx.send([number, LONG * 100])
 
 
-async def test_pieces_come_while_the_job_runs_and_then_its_result() -> None:
+async def test_chunks_arrive_while_the_job_runs_and_then_its_result() -> None:
     go_on = asyncio.Event()
     async with local_node() as url:
         app = Scheduler(url)
@@ -94,13 +94,14 @@ async def test_pieces_come_while_the_job_runs_and_then_its_result() -> None:
                 async for piece in failing:
                     told.append(piece)
             assert told == ["so far"]
-            with pytest.raises(JobFailed):  # again, and nothing else
+            with pytest.raises(JobFailed):  # Reading again raises the same error.
                 _ = [piece async for piece in failing]
         await app.close()
 
 
-async def test_who_begins_again_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Of a job that began after the election, nobody has anything left to tell.
+async def test_a_retry_sends_a_restart_marker(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Keep the leader "new", so that it expects workers to resend chunks. Jobs that start after the
+    # election have nothing to resend, and must not be affected.
     monkeypatch.setattr(pieces, "YOUNG_S", math.inf)
     async with local_node() as url:
         app = Scheduler(url)
@@ -150,7 +151,7 @@ async def test_who_begins_again_says_so(monkeypatch: pytest.MonkeyPatch) -> None
 async def test_a_job_waits_while_it_is_ahead_of_the_cluster(
     protocol: Literal["stream", "poll"], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Wherever it runs."""
+    """Backpressure applies to async, thread and process tasks."""
     monkeypatch.setattr(sending, "AHEAD_BYTES", 2_000)
     async with local_node() as url:
         app.use_nodes([url])

@@ -1,4 +1,4 @@
-"""Functions with a process each: what one does to its process, no other job notices."""
+"""Tests tasks that run in their own processes, which isolate their jobs from each other."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ async def test_functions_run_in_warm_processes_and_fail_as_elsewhere(
         assert (await observed.finished(job_id))["output"] == first["output"]["pid"]
     assert (await observed.finished(nodes_id))[
         "output"
-    ] == module.app.nodes  # not those of its code
+    ] == module.app.nodes  # The worker's nodes, not those in the module.
     worker.stop()
     await worker.task  # type: ignore[attr-defined]
 
@@ -171,10 +171,10 @@ async def test_a_function_that_hangs_ends_at_its_timeout_with_its_process(
 
 
 @pytest.mark.usefixtures("no_pauses")
-async def test_a_job_whose_time_is_up_before_its_process_is_there_has_not_failed(
+async def test_a_timeout_while_the_process_starts_does_not_fail_the_job(
     observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
-    """As behind a slow import."""
+    """The module blocks during its import until the test creates `gate`."""
     source, gate = Path(module.__file__ or ""), Path(module.__file__ or "").with_name("gate")
     begun = gate.with_name("begun")
     source.write_text(
@@ -187,13 +187,13 @@ async def test_a_job_whose_time_is_up_before_its_process_is_there_has_not_failed
     gate.touch()
     job = await observed.finished(job_id)
     assert (job["status"], job["output"]["sum"]) == ("completed", 3)
-    assert begun.read_text() == "."  # no others, which would make it even later
+    assert begun.read_text() == "."  # More processes would only slow the start down.
 
 
-def test_a_process_ends_in_silence_when_nobody_listens_any_more() -> None:
+def test_a_process_exits_silently_when_its_worker_is_gone() -> None:
     own, other = socket.socketpair()
     own.send(b"what nobody reads")
-    other.close()  # with that unread: whoever reads is told of a reset
+    other.close()  # Closing with unread data gives the peer a connection reset.
     assert Process(own)._read() is None
     own, other = socket.socketpair()
     with own, other:
@@ -233,7 +233,7 @@ async def test_a_process_that_starts_slowly_serves_the_next_attempt(module: Modu
     await tools.processes().close()
 
 
-async def test_plain_functions_have_processes_where_the_worker_says_so(
+async def test_plain_functions_run_in_processes_if_the_worker_has_processes_set(
     observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
     worker = await start_worker(module.app, processes=1)

@@ -1,4 +1,4 @@
-"""A terminal is told how far a command is, and a file is not."""
+"""Tests the output of bulk commands and of undo. Progress is shown only on a terminal."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quorate.wire.bulk_operations import ItemResult
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])
-def test_who_waits_sees_progress(
+def test_progress_is_shown_only_on_a_terminal(
     is_terminal: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
@@ -40,7 +40,7 @@ def test_who_waits_sees_progress(
         (Unavailable("away"), 10_000, True),
     ],
 )
-def test_who_is_interrupted_learns_what_takes_it_back(
+def test_an_interrupted_command_prints_how_to_undo_it(
     error: BaseException, done: int, is_told: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(type(error)), progress(lambda: "undo 7") as tell:
@@ -50,7 +50,7 @@ def test_who_is_interrupted_learns_what_takes_it_back(
     assert capsys.readouterr().err == "quorate: undo 7\n" * is_told
 
 
-async def test_a_filter_goes_on_behind_jobs_that_another_was_faster_with(
+async def test_bulk_cancellation_continues_past_jobs_that_have_already_ended(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     gone, done = {"id": "1", "ok": False, "detail": "over"}, {"id": "2", "ok": True}
@@ -91,7 +91,7 @@ def test_undo_says_how_many_are_left_without_naming_thousands(
     assert (len(said), said[-1].split(";")[0]) == (21, "quorate: 3611 more jobs are not restored")
 
 
-def test_an_undo_that_is_repeated_does_not_say_how_things_are_now(
+def test_a_repeated_undo_refers_to_the_earlier_one(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Somebody may have cancelled the same jobs again since."""

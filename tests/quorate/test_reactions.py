@@ -1,4 +1,4 @@
-"""Events start tasks that say so in code."""
+"""Tests `@app.on` and other rules that start tasks and workflows when an event arrives."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def test_an_event_begins_a_workflow() -> None:
             assert await ran.get() == "paid:7 5"
 
 
-def test_it_stands_above_the_task() -> None:
+def test_app_on_must_be_placed_above_the_task_decorator() -> None:
     with pytest.raises(TaskDefinitionError, match="put @app"):
         Scheduler().on("paid")(print)
 

@@ -1,4 +1,4 @@
-"""The package against a real node in the same process: the two halves agree on the protocol."""
+"""Tests the SDK against a real node in the same process, to check that their protocols agree."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def app() -> AsyncIterator[Scheduler]:
 
 
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
-async def test_jobs_end_as_they_should(app: Scheduler, protocol: Literal["stream", "poll"]) -> None:
+async def test_jobs_end_in_every_way(app: Scheduler, protocol: Literal["stream", "poll"]) -> None:
     started = asyncio.Event()
 
     @app.task(max_retries=1, retry={"strategy": "fixed", "base_seconds": 0.05, "jitter": False})
@@ -81,7 +81,7 @@ async def test_declared_schedules_survive_being_declared_again(app: Scheduler) -
     assert list(await app.client.schedules.list()) == []
 
 
-async def test_leaving_hands_back_without_using_up_an_attempt(app: Scheduler) -> None:
+async def test_a_stopping_worker_returns_jobs_without_a_failure(app: Scheduler) -> None:
     started = asyncio.Event()
 
     @app.task(max_retries=0)

@@ -1,4 +1,4 @@
-"""Old and new workers side by side, with jobs of old and new programs."""
+"""Tests a rolling deployment, in which workers and jobs of two releases exist side by side."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorate.worker import Worker
 
 
 def shop(url: str, release: str, goes_on: asyncio.Event) -> Scheduler:
-    """The program of this release."""
+    """Builds the application of the given release."""
     app = Scheduler(url)
 
     @app.task(release="same")
@@ -26,7 +26,7 @@ def shop(url: str, release: str, goes_on: asyncio.Event) -> Scheduler:
     return app
 
 
-async def test_jobs_run_at_the_release_of_who_submitted_them(
+async def test_jobs_run_on_the_release_of_their_submitter(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     goes_on = asyncio.Event()

@@ -1,4 +1,4 @@
-"""From one declaration of a rule follow its check and its schema: both say the same."""
+"""Tests that a cross-field rule's check agrees with the JSON schema generated from the rule."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ RULES = {
 
 
 def bodies() -> list[dict[str, Any]]:
-    """Each field left out, and with each of its values."""
+    """Returns every combination of `VALUES`, in which each field may also be omitted."""
     ways = [[{}, *({name: value} for value in values)] for name, values in VALUES.items()]
     return [{k: v for part in parts for k, v in part.items()} for parts in product(*ways)]
 
@@ -104,7 +104,7 @@ class Part(Struct):
     b: int | None = None
 
 
-def test_parts_are_judged_where_they_stand() -> None:
+def test_nested_rules_report_the_path_of_the_nested_field() -> None:
     good, bad = Part(1), Part(1, 2)
     assert Whole.RULES.broken(Whole("a", good, [good, good])) is None
     assert Whole.RULES.broken(Whole("a", bad)) == ("/part/a", "give a or b, not both")

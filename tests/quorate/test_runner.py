@@ -1,4 +1,4 @@
-"""The slots by themselves: jobs that share an asyncio task do not notice it."""
+"""Tests the worker's `Runner` on its own. Jobs that share an asyncio task must stay isolated."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SLOTS = 100
 
 
 class Slots:
-    """A runner without a link, and what it has to say."""
+    """A runner without a connection to a cluster. Its reports stay in `outbox`."""
 
     def __init__(self, app: Scheduler) -> None:
         self.outbox = ReportQueue()
@@ -38,7 +38,7 @@ class Slots:
         self.runner.start(jobs)
 
     async def results(self) -> list[Any]:
-        """Once nothing runs: (kind, job id, output or error type), in the order they ended."""
+        """Waits until idle, and returns (kind, job id, output or error type) for each report."""
         await self.runner.wait_idle()
         said = [unpack(frame) for frame in self.outbox.take_frames()]
         ended = [frame for frame in said if frame[0] in ("done", "failed", "released")]
@@ -64,7 +64,7 @@ async def test_jobs_that_do_not_wait_share_a_task(
     async def quick(number: int) -> int:
         task = asyncio.current_task()
         assert task is not None
-        tasks.add(task.get_name())  # a key of something would be the task of one job
+        tasks.add(task.get_name())  # Names only: a reference to the task could prevent reuse.
         return number
 
     slots = Slots(app)
@@ -251,7 +251,7 @@ async def test_what_a_job_leaves_in_its_variables_is_freed_with_it(app: Schedule
         await asyncio.sleep(0)
 
     slots = Slots(app)
-    gc.disable()  # a cycle would wait for it
+    gc.disable()  # A reference cycle would then stay alive.
     try:
         slots.start("keep")
         await slots.results()
@@ -297,7 +297,7 @@ async def test_a_function_gets_its_argument_however_it_is_wrapped(app: Scheduler
     assert [ended[n][0] for n in (2, 12, 22)] == ["failed", "failed", "done"]
 
 
-async def test_like_jobs_start_as_rows_do(app: Scheduler) -> None:
+async def test_a_homogeneous_batch_starts_like_individual_jobs(app: Scheduler) -> None:
     @app.task()
     async def tell(number: int, ctx: Context) -> list[Any]:
         await asyncio.sleep(0)
@@ -343,8 +343,8 @@ async def test_a_job_has_one_context_wherever_it_is_asked_for(app: Scheduler) ->
     assert [output for _, _, output in await slots.results()] == [b'"1"', b'"2"', b'"3"']
 
 
-async def test_a_slot_that_was_lent_and_taken_is_owed_after_a_reconnect(app: Scheduler) -> None:
-    """Else a worker would have one slot more, and each reconnect could add another."""
+async def test_a_reconnect_does_not_add_credit_for_an_overcommitted_slot(app: Scheduler) -> None:
+    """Otherwise the worker would have one slot too many, and each reconnect could add another."""
     gate = asyncio.Event()
 
     @app.task()

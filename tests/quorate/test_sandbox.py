@@ -268,7 +268,7 @@ async def test_the_options_open_and_hide_paths(
 async def test_the_variables_of_a_command_apply_only_inside_the_sandbox(
     observed: ObservedNode, start_worker: StartWorker, world: World
 ) -> None:
-    """The dynamic loader obeys LD_DEBUG_OUTPUT in any program, so also in the one that confines."""
+    """The dynamic loader obeys LD_DEBUG_OUTPUT in any program, even the sandbox's launcher."""
     await start_worker(sandbox=True)
     env = {"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": f"{world.root}/loader", "TMPDIR": str(world.root)}
     job = await run(observed, "echo $LD_DEBUG; touch $TMPDIR/loader; true", env=env)
@@ -317,7 +317,7 @@ async def test_each_job_joins_a_cgroup_with_its_limits(
         return [{file.name: file.read_text() for file in each.iterdir()} for each in folders]
 
     files = {"memory.max": "1048576", "memory.swap.max": "0", "pids.max": "50"}
-    assert written() == [files | {"cgroup.procs": "0", "cgroup.kill": "1"}] * 2  # with the trial
+    assert written() == [files | {"cgroup.procs": "0", "cgroup.kill": "1"}] * 2  # and the probe
     assert (tmp_path / "cgroup.subtree_control").read_text() == "+memory +pids"
 
 

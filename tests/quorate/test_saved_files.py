@@ -1,4 +1,4 @@
-"""Files and variables as Windows, editors and people save them, on the command line."""
+"""Tests that the CLI reads files and variables in common encodings, line endings and spellings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ONE = '[[schedules]]\nid = "b1"\nname = "t"\nschedule = "0 9 * * *"\ntags = ["fÃ
 
 @pytest.fixture
 def cli(observed: ObservedNode, capsys: pytest.CaptureFixture[str]) -> Cli:
-    """Runs one command in a thread; exit code and all it printed."""
+    """Runs one command in a thread, and returns its exit code and all of its output."""
 
     async def run(*argv: str) -> tuple[int, str]:
         code = await asyncio.to_thread(main, [*argv, "--nodes", ",".join(observed.urls)])
@@ -56,7 +56,7 @@ async def test_schedules_are_read_however_they_were_saved(
     assert (await observed.schedule("b1"))["tags"] == ["fÃ¼r"]
 
 
-async def test_texts_in_a_file_have_the_spellings_of_flags(
+async def test_files_accept_the_same_time_formats_as_flags(
     observed: ObservedNode, cli: Cli, tmp_path: Path
 ) -> None:
     path = tmp_path / "s.toml"
@@ -103,7 +103,7 @@ async def test_json_is_known_by_its_beginning(
         ("s.toml", ONE.encode("cp1252"), "Windows-1252"),
     ],
 )
-async def test_a_file_that_would_count_in_part_is_refused_whole(
+async def test_a_partly_invalid_file_is_refused_as_a_whole(
     observed: ObservedNode, cli: Cli, tmp_path: Path, name: str, content: str | bytes, told: str
 ) -> None:
     path = tmp_path / name
@@ -115,7 +115,7 @@ async def test_a_file_that_would_count_in_part_is_refused_whole(
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("command", ["submit t", "schedules create t --every 1h"])
-async def test_a_payload_is_read_from_what_was_saved(
+async def test_a_payload_is_read_in_any_unicode_encoding(
     observed: ObservedNode,
     cli: Cli,
     monkeypatch: pytest.MonkeyPatch,
@@ -131,7 +131,7 @@ async def test_a_payload_is_read_from_what_was_saved(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-async def test_a_secret_is_read_from_what_was_saved(
+async def test_a_secret_is_read_in_any_unicode_encoding(
     observed: ObservedNode, cli: Cli, tmp_path: Path, encoding: str
 ) -> None:
     path = tmp_path / "password.txt"
@@ -143,7 +143,7 @@ async def test_a_secret_is_read_from_what_was_saved(
 async def test_a_secret_that_is_no_text_is_refused(
     observed: ObservedNode, cli: Cli, tmp_path: Path
 ) -> None:
-    """A key of random bytes may look like UTF-16 without a mark."""
+    """A key of random bytes may look like UTF-16 without a byte order mark."""
     path = tmp_path / "key.bin"
     path.write_bytes(b"a\0\xe4\xf6")
     assert (await cli("secrets", "set", "db", "--file", str(path)))[0] == 2
@@ -173,7 +173,7 @@ async def test_a_switch_in_a_variable_knows_all_words(
     assert bodies(observed)[-1].get("paused") == is_paused
 
 
-async def test_a_word_that_is_no_switch_is_refused_where_it_matters(
+async def test_an_invalid_boolean_variable_fails_only_commands_that_use_it(
     observed: ObservedNode, cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QUORATE_SCHEDULE_PAUSED", "maybe")
@@ -228,8 +228,8 @@ def test_addresses_in_a_variable_may_be_quoted(monkeypatch: pytest.MonkeyPatch) 
         "http://n1:8000/?a=1",
     ],
 )
-def test_what_is_no_address_is_refused_before_it_is_asked(nodes: str) -> None:
-    """Workers would try it for ever."""
+def test_an_invalid_node_address_is_refused(nodes: str) -> None:
+    """Otherwise a worker would retry the address forever."""
     with pytest.raises(ValueError, match="is not a valid node address: write it like http"):
         node_list(f"http://n0:8000,{nodes}")
 
@@ -244,7 +244,7 @@ def test_addresses_have_many_forms() -> None:
         assert node_list(f" {url}/ ") == [url]
 
 
-async def test_who_names_a_file_as_curl_takes_it_is_told_how(cli: Cli) -> None:
+async def test_a_payload_given_as_at_file_gets_a_hint(cli: Cli) -> None:
     code, out = await cli("submit", "t", "--payload", "@job.json")
     assert (code, "pass - and redirect stdin with < FILE" in out) == (2, True), out
 
@@ -256,10 +256,10 @@ AS_SENT = [
 ]
 
 
-async def test_windows_are_texts_wherever_they_are_said(
+async def test_time_windows_may_be_strings_in_files_and_in_the_sdk(
     observed: ObservedNode, cli: Cli, tmp_path: Path
 ) -> None:
-    """As the manual shows them."""
+    """The manual writes windows in this form."""
     file = tmp_path / "s.toml"
     file.write_text(f"id = 'x'\nname = 't'\nschedule = '@daily'\nwindows = {WINDOWS}\n")
     assert (await cli("schedules", "apply", "--file", str(file)))[0] == 0

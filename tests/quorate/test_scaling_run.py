@@ -1,4 +1,4 @@
-"""`quorate scaling run`: when a pool grows and shrinks, and what its command is told."""
+"""Tests `quorate scaling run`: when a pool grows and shrinks, and the scaling command's input."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def sizes(bounds: Bounds, *wanted: tuple[float, int], present: int = 0) -> list[
     return found
 
 
-def test_people_read_the_whole_reason(
+def test_the_reason_column_is_not_truncated(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -49,7 +49,7 @@ def test_a_pool_grows_at_once_and_shrinks_after_a_calm_time() -> None:
     assert sizes(calm, (0, 5), (300, 2), (599, 1), (601, 1), (900, 1), (901, 1)) == [
         5, 5, 5, 2, 1, 1,
     ]  # fmt: skip
-    # Nobody knows why those are there who were there before.
+    # Workers that were there at the start are also kept for `calm_seconds`.
     assert sizes(calm, (1, 0), (599, 0), (601, 0), present=9) == [9, 9, 0]
 
 
@@ -70,7 +70,7 @@ def test_a_command_that_makes_no_sense_is_refused(text: str) -> None:
 
 
 class Cluster:
-    """Of one pool, with as many workers as the command is told."""
+    """A fake cluster with one pool. It also acts as the scaling command, which sets the size."""
 
     def __init__(self, workers: int, wanted: int) -> None:
         self.workers, self.wanted = workers, wanted
@@ -112,8 +112,8 @@ def actuator(cluster: Cluster, bounds: Bounds, command: Any = None) -> Actuator:
     return Actuator(cluster.client, command or cluster, bounds, every_seconds=60)
 
 
-async def test_of_two_that_see_to_one_pool_one_stands_by(capfd: Any) -> None:
-    """The second one began when the pool was large, and would keep it so for its calm time."""
+async def test_the_second_actuator_of_a_pool_stands_by(capfd: Any) -> None:
+    """The second actuator started when the pool was large, and would keep it large for a while."""
     cluster = Cluster(2, 2)
     first = actuator(cluster, Bounds(calm_seconds=0))
     await first.poll()
@@ -129,8 +129,8 @@ async def test_of_two_that_see_to_one_pool_one_stands_by(capfd: Any) -> None:
     assert cluster.told == [2, 9]
 
 
-async def test_who_was_released_is_told_also_by_the_next_one() -> None:
-    """The one before ended between the two."""
+async def test_a_new_actuator_passes_on_workers_that_were_already_released() -> None:
+    """The previous actuator stopped after it released a worker and before it ran the command."""
     cluster = Cluster(3, 3)
     cluster.leaving = ["pod-7"]
     one = actuator(cluster, Bounds())
@@ -139,7 +139,7 @@ async def test_who_was_released_is_told_also_by_the_next_one() -> None:
     assert (cluster.told, cluster.leaving) == ([3], [])
 
 
-async def test_a_pool_stays_as_it_is_while_nobody_can_tell_which_one_is_meant() -> None:
+async def test_a_pool_is_unchanged_while_its_name_is_ambiguous_or_unknown() -> None:
     cluster = Cluster(3, 3)
     one = Actuator(cluster.client, cast(Any, cluster), Bounds(calm_seconds=0), ["gpu"])
     await one.poll()
@@ -176,7 +176,7 @@ async def test_a_command_that_hangs_holds_up_its_own_pool_only(
 async def test_pods_that_leave_go_first_also_after_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The script for Kubernetes, with a `kubectl` that writes down what it is told."""
+    """Runs the Kubernetes script with a fake `kubectl` that records its arguments."""
     kubectl, told = tmp_path / "kubectl", tmp_path / "told"
     broken = tmp_path / "broken"
     kubectl.write_text(f'#!/bin/sh\necho "$@" >> {told}\ntest ! -e {broken}\n')

@@ -1,4 +1,4 @@
-"""Schedules from Python: what goes over the wire, and what comes back as objects."""
+"""Tests the SDK's schedules: the requests that it sends and the objects that it returns."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ async def test_triggers_reach_the_wire(
     assert sent(observed, "POST") == {"name": "t", **body}
 
 
-async def test_what_makes_no_sense_is_refused_before_it_is_sent(app: Scheduler) -> None:
+async def test_invalid_arguments_are_refused_before_any_request(app: Scheduler) -> None:
     schedules = app.client.schedules
     with pytest.raises(ValueError, match="exactly one"):
         await schedules.create("t")
@@ -143,7 +143,7 @@ async def test_put_and_change_tell_what_they_did(observed: ObservedNode, app: Sc
     assert refused.value.code == "version_mismatch"
 
 
-async def test_what_will_run_comes_with_its_reasons(observed: ObservedNode, app: Scheduler) -> None:
+async def test_next_preview_and_diff_give_reasons(observed: ObservedNode, app: Scheduler) -> None:
     schedules = app.client.schedules
     await observed.api("POST", "/v1/calendars", HOLIDAYS)
     berlin: dict[str, Any] = {"timezone": "Europe/Berlin", "calendars": ["de"]}
@@ -226,7 +226,7 @@ async def test_declared_schedules_are_stored_once_and_follow_the_code(
     assert (await observed.schedule("sweep"))["version"] == 1
 
 
-def test_a_declaration_with_a_typing_error_fails_where_it_stands() -> None:
+def test_an_invalid_declaration_fails_immediately() -> None:
     app = Scheduler("http://127.0.0.1:1")
     with pytest.raises(TaskDefinitionError, match="timezome"):
         app.cron("@daily", timezome="UTC")  # type: ignore[call-arg]
@@ -234,7 +234,7 @@ def test_a_declaration_with_a_typing_error_fails_where_it_stands() -> None:
         app.every("5m", jitter="soon")
 
 
-async def test_the_twin_without_a_loop_does_the_same(observed: ObservedNode) -> None:
+async def test_the_sync_client_manages_schedules_too(observed: ObservedNode) -> None:
     import asyncio
 
     def use() -> tuple[str, int, list[str]]:

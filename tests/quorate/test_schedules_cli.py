@@ -1,4 +1,4 @@
-"""`quorate schedules ...`: what flags say on the wire, and what people read."""
+"""Tests `quorate schedules`: the requests that its flags produce, and its output."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Cli = Callable[..., Awaitable[tuple[int, str]]]
 def cli(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Cli:
-    """Runs one command in a thread, at a terminal unless `json`; exit code and all it printed."""
+    """Runs a command as if at a terminal (unless `json`), and returns its exit code and output."""
 
     async def run(*argv: str, json: bool = False) -> tuple[int, str]:
         monkeypatch.setattr(sys.stdout, "isatty", lambda: not json)
@@ -42,7 +42,7 @@ def sent(observed: ObservedNode) -> tuple[str, str, Any]:
     return request.method, request.path, request.json
 
 
-async def test_flags_say_what_the_api_takes(observed: ObservedNode, cli: Cli) -> None:
+async def test_flags_become_the_fields_of_the_request(observed: ObservedNode, cli: Cli) -> None:
     for name in ("de", "bank"):
         await observed.api("POST", "/v1/calendars", {"name": name, "days": ["2027-03-27"]})
     code, out = await cli(
@@ -163,7 +163,7 @@ async def test_wrong_usage_is_code_2(cli: Cli, argv: tuple[str, ...], text: str)
     assert (code, text in out) == (2, True), out
 
 
-async def test_what_will_run_is_read_at_a_glance(observed: ObservedNode, cli: Cli) -> None:
+async def test_the_output_of_next_diff_and_preview(observed: ObservedNode, cli: Cli) -> None:
     await observed.api("POST", "/v1/calendars", {"name": "de", "days": ["2027-03-27"]})
     berlin = ("--cron", "30 2 * * *", "--timezone", "Europe/Berlin")
     await cli("apply", "x", "t", *berlin, "--calendar", "de")
@@ -246,7 +246,7 @@ async def test_a_list_shows_triggers_and_how_the_last_runs_went(
     assert [run["outcome"] for run in listed[1]["recent"]] == ["completed", "failed", "cancelled"]
 
 
-def test_cells() -> None:
+def test_table_cells_for_triggers_and_recent_runs() -> None:
     assert when({"schedule": "0 9 * * *", "timezone": "Europe/Berlin"}) == "0 9 * * * Europe/Berlin"
     assert when({"at": ["a", "b", "c"]}) == "a +2"
     assert when({"any_of": [], "explanation": "now and then"}) == "now and then"

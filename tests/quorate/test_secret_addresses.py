@@ -1,4 +1,4 @@
-"""A secret in an address is a part of it, whatever characters it has."""
+"""Tests that a secret inside a URL stays within its component, whatever characters it contains."""
 
 from __future__ import annotations
 
@@ -58,5 +58,5 @@ def test_an_address_of_http_keeps_its_parts() -> None:
         ("https://a.example/?t=secret://escaped", "https://a.example/?t=a%2Fb"),
     ],
 )
-def test_what_worked_reads_as_before(text: str, expected: str) -> None:
+def test_urls_paths_and_escaped_secrets_are_inserted_unchanged(text: str, expected: str) -> None:
     assert filled_url(text, SECRETS.__getitem__) == expected

@@ -68,7 +68,7 @@ class Rig:
         return await asyncio.wait_for(self._seen.get(), 30)
 
     async def given(self, payload: Any) -> Any:
-        """What the task gets of this payload."""
+        """Submits `payload`, and returns the value that the task receives."""
         await self.app.submit("see", payload, queue=self.queue)
         return await self.seen()
 

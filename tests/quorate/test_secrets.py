@@ -29,7 +29,7 @@ from quorate.testing import local_node
 KEY = "ab" * 32
 SEEN = "what-everybody-may-read"
 logger = logging.getLogger("shop")  # of the application
-PLANTED = "planted"  # begins all that nobody may find
+PLANTED = "planted"  # Starts every text that must not be found on disk or in logs.
 
 
 @asynccontextmanager
@@ -75,7 +75,7 @@ async def test_secrets_reach_jobs_and_no_disk(
                 raise ValueError(value)
             return [SEEN, value]
 
-        await app.client.upgrade()  # or a slow machine asks before the node has done it
+        await app.client.upgrade()  # A slow node may not have upgraded itself yet.
         for name, value in values.items():
             await app.client.secrets.set(name, value)
         assert [each.name for each in await app.client.secrets.list()] == sorted(values)
@@ -173,7 +173,7 @@ def test_what_a_process_logs_as_json_and_prints_is_masked() -> None:
     assert stream.getvalue().endswith("b 12345678\n")
 
 
-def test_a_mask_knows_all_that_a_secret_becomes() -> None:
+def test_a_mask_hides_escaped_and_partial_forms_of_a_secret() -> None:
     mask = Mask(['pass"word/1 2', "-----BEGIN-----\nMIIEvQIBADANBg\nkqhkiG9w0\n"])
     text = 'a pass"word/1 2 b pass\\"word/1 2 c pass%22word/1%202 d pass%22word%2F1+2 e kqhkiG9w0'
     assert mask(text) == f"a {HIDDEN} b {HIDDEN} c {HIDDEN} d {HIDDEN} e {HIDDEN}"
@@ -231,13 +231,13 @@ def test_secrets_are_hidden_in_json_of_any_language_and_in_json_in_json(written:
     assert mask(json.dumps({"message": written})) == json.dumps({"message": HIDDEN})
 
 
-def test_what_is_no_secret_in_a_document_stays() -> None:
+def test_public_fields_of_a_json_secret_are_not_masked() -> None:
     told = json.dumps({"type": "service_account", "token_uri": "https://issuer.example/token"})
     text = "a service_account asks https://issuer.example/token"
     assert Mask([told])(text) == text
 
 
-def test_a_mask_of_many_forgets_the_oldest_and_knows_the_longest() -> None:
+def test_a_full_mask_forgets_the_oldest_secrets_and_prefers_the_longest_match() -> None:
     keys = [f"sk_live_{n:04}" for n in range(SECRETS_MAX + 200)]
     mask = Mask()
     for key in keys:

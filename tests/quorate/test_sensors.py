@@ -27,7 +27,7 @@ def app() -> Scheduler:
 
 
 async def check(sensor: sensors.Sensor[Any]) -> Any:
-    """Checks once in each way. Returns the result, or the reason for waiting."""
+    """Checks once with `wait` and once with `wait_sync`. Returns the result or the wait reason."""
     context, found = Context(1, 1, "t"), []
     token = CURRENT.set(lambda: context)
     waits: list[Callable[[], Any]] = [

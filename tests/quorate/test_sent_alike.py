@@ -1,4 +1,4 @@
-"""Like jobs are sent with one text for what they have in common, to clusters that read it."""
+"""Tests the compact format for homogeneous batches, and the fallback for older nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Rig:
     def __init__(self, url: str) -> None:
         self.app = Scheduler(url, retry_seconds=5)
         self.bodies: list[bytes] = []
-        self.is_old = False  # a node that does not know them
+        self.is_old = False  # Imitates a node without the compact format.
         self._ask = self.app.client.transport.request
         self.app.client.transport.request = self._request  # type: ignore[method-assign]
 
@@ -59,7 +59,7 @@ async def test_jobs_are_the_same_however_they_were_sent(rig: Rig) -> None:
     assert [payload for payload, *_ in seen[0]] == values
 
 
-async def test_what_is_long_is_sent_apart(rig: Rig) -> None:
+async def test_large_jobs_do_not_use_the_compact_format(rig: Rig) -> None:
     await rig.task.submit_many([1, 2])
     await rig.task.submit_many([1, 2], description="\xf6" * 500)
     await rig.task.submit_many(["x" * 200_000] * 4)
@@ -76,7 +76,7 @@ async def test_what_is_long_is_sent_apart(rig: Rig) -> None:
             await rig.app.client.transport.request("POST", "/v1/jobs/batch", body)
 
 
-async def test_one_that_is_refused_is_named_by_its_place(rig: Rig) -> None:
+async def test_a_refused_job_is_identified_by_its_index(rig: Rig) -> None:
     await rig.task.submit_many([1, 2])
     with pytest.raises(BatchRefused) as refused:
         await rig.task.submit_many([1, "x" * 600_000, 3], queue="apart")
@@ -89,7 +89,7 @@ async def test_one_that_is_refused_is_named_by_its_place(rig: Rig) -> None:
     ]
 
 
-async def test_a_node_that_does_not_read_them_gets_each(rig: Rig) -> None:
+async def test_an_older_node_gets_the_plain_format(rig: Rig) -> None:
     await rig.task.submit_many([1, 2])
     rig.is_old = True
     assert len(await rig.task.submit_many([1, 2])) == 2

@@ -1,4 +1,4 @@
-"""What tasks do to the process that they share with the worker and its other jobs."""
+"""Tests that a worker withstands what tasks do to its process: forks, signals, threads, leaks."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def start(start_process: StartProcess) -> StartProcess:
 async def test_the_child_of_a_task_that_forks_ends_where_the_function_does(
     observed: ObservedNode, start: StartProcess, kind: str
 ) -> None:
-    """It has a copy of the worker: the same connections, and the same other jobs."""
+    """The forked child has a copy of the worker, including its connections and its other jobs."""
     neighbour = await observed.add("simulate", {"execution_time_ms": 300})
     jobs = [await observed.add(f"forks_{kind}", leaves, max_retries=0) for leaves in (True, False)]
     process = await start("--slots", "3")
@@ -133,7 +133,7 @@ async def test_a_worker_whose_signals_a_task_has_changed_can_be_stopped(
     await observed.finished(job_id)
     last = await observed.add(
         "simulate", {"execution_time_ms": 100}
-    )  # ten times as long as it takes
+    )  # Ten times the interval at which the worker restores its signal handlers.
     await observed.finished(last)
     process.terminate()
     assert "shutting down" in await ended(process)
@@ -170,7 +170,7 @@ async def test_a_worker_under_nohup_goes_on_when_its_terminal_is_closed(
 
 
 @pytest.mark.parametrize("what", ["call", "thread", "exit handler", "hook"])
-async def test_a_worker_leaves_whatever_a_task_has_left_behind(
+async def test_a_worker_exits_whatever_a_task_has_left_behind(
     observed: ObservedNode, start: StartProcess, what: str
 ) -> None:
     job_id = await observed.add("leaves_behind", what)
@@ -181,7 +181,7 @@ async def test_a_worker_leaves_whatever_a_task_has_left_behind(
     assert process.returncode == 0
 
 
-async def test_commands_tell_how_they_ended_where_the_application_ignores_children(
+async def test_commands_report_exit_codes_although_the_application_ignores_sigchld(
     observed: ObservedNode, start_process: StartProcess
 ) -> None:
     job_id = await observed.add("command", {"command": "exit 3"}, max_retries=0)

@@ -1,4 +1,4 @@
-"""Jobs that share a request: what is wrong with one, or with the request, is borne by no other."""
+"""Tests that when jobs share a request, an error in one job does not fail the others."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def test_jobs_that_fit_alone_are_taken_however_many_come_at_once() -> None
 
 
 @pytest.mark.parametrize("text", [b'{"a":', b"", b"\xff", b"[" * 950 + b"]" * 950])
-async def test_what_no_node_can_read_hurts_nobody_else(text: bytes) -> None:
+async def test_invalid_json_fails_only_its_own_job(text: bytes) -> None:
     async with local_node() as url, Client(url, retry_seconds=5) as client:
         payloads = [*range(6), msgspec.Raw(text), *range(6, 9)]
         submitted = (client.submit("x", payload) for payload in payloads)
@@ -47,8 +47,8 @@ async def test_what_no_node_can_read_hurts_nobody_else(text: bytes) -> None:
         assert (await client.queues.get("default")).ready == 9
 
 
-async def test_what_waits_for_an_unknown_job_hurts_nobody_else() -> None:
-    """Here and in a list; a node refuses all jobs of such a request."""
+async def test_an_unknown_dependency_fails_only_its_own_job() -> None:
+    """The node refuses such a request as a whole, so the client must single out the bad jobs."""
     async with local_node() as url, Client(url, retry_seconds=5) as client:
         options = ({}, {"depends_on": "98"}, {}, {"depends_on": ["99"]}, {})
         submitted = (client.submit("x", n, **each) for n, each in enumerate(options))  # type: ignore[arg-type]
@@ -61,7 +61,7 @@ async def test_what_waits_for_an_unknown_job_hurts_nobody_else() -> None:
         assert (await client.queues.get("default")).ready == 6
 
 
-async def test_who_submits_more_than_a_request_holds_hears_which_were_accepted(
+async def test_a_partly_accepted_submit_many_reports_the_accepted_jobs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(submission_batching, "BATCH_JOBS_MAX", 2)
@@ -86,7 +86,7 @@ async def test_who_submits_more_than_a_request_holds_hears_which_were_accepted(
 @pytest.mark.parametrize(
     "text", [b'{"a":', b"", b"\xff", b'"\\ud800"', b"[" * 950 + b"]" * 950, b"[" * 3_000]
 )
-async def test_one_of_many_that_cannot_be_read_is_named_by_its_place(text: bytes) -> None:
+async def test_invalid_json_in_a_batch_is_reported_by_its_index(text: bytes) -> None:
     async with local_node() as url, Client(url, retry_seconds=5) as client:
         jobs = [job_request("x", n, {}) for n in range(5)]
         bad = job_request("x", msgspec.Raw(text), {})
@@ -103,7 +103,7 @@ async def test_one_of_many_that_cannot_be_read_is_named_by_its_place(text: bytes
     "text",
     [b'1},{"name":"other"', b'1,"queue":"other"', b"1,2", b'{"n":1}},{"name":"other","tags":["a"]'],
 )
-async def test_a_text_from_others_says_nothing_but_its_payload(text: bytes) -> None:
+async def test_a_raw_payload_cannot_inject_fields_or_jobs(text: bytes) -> None:
     async with local_node() as url, Client(url, retry_seconds=5) as client:
         for payload in (msgspec.Raw(text), {"order": msgspec.Raw(b'1},"queue":"o","tags":["a"]')}):
             with pytest.raises(ValidationError, match="job 0: the payload is more than one JSON"):
@@ -113,7 +113,7 @@ async def test_a_text_from_others_says_nothing_but_its_payload(text: bytes) -> N
         assert (await client.jobs.list()).items == []
 
 
-async def test_a_mistake_is_named_by_its_place_in_the_job() -> None:
+async def test_an_error_pointer_is_relative_to_the_job() -> None:
     async with local_node() as url, Client(url, retry_seconds=5) as client:
         tags = [["a"], [1], ["b"]]
         submitted = (client.submit("x", tags=each) for each in tags)  # type: ignore[arg-type]

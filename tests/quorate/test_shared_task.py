@@ -1,4 +1,4 @@
-"""Jobs that came together run as they would have run one by one, whatever they do."""
+"""Tests that the jobs of a homogeneous batch behave exactly like jobs started individually."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ class Incomparable:
 
 
 def said(outbox: ReportQueue) -> tuple[dict[int, Any], int]:
-    """Results by job, and all slots that have become free."""
+    """Returns the results by job id, and the total credit that the worker has granted."""
     results, credit = {}, 0
     for frame in map(unpack, outbox.take_frames()):
         kind, *parts, more = frame
-        if kind == "log":  # live lines; results have them, too
+        if kind == "log":  # The results contain these lines too.
             continue
         credit += more
         if kind == "completed":
@@ -56,7 +56,7 @@ def said(outbox: ReportQueue) -> tuple[dict[int, Any], int]:
 
 
 class Trial:
-    """A worker without a link, and what its jobs have seen. `number` is that of a job."""
+    """A runner without a cluster, and a record of what its jobs saw. `number` is a job's id."""
 
     def __init__(self) -> None:
         self.seen: list[Any] = []
@@ -218,7 +218,7 @@ jobs = st.lists(st.one_of(st.just("nothing"), st.sampled_from(sorted(DEEDS))), m
 @given(jobs, st.booleans(), st.sampled_from([60.0, -1.0]))
 @example([name for name in DEEDS for _ in range(2)], False, 60.0)
 @example([name for name in DEEDS for _ in range(2)], True, -1.0)
-def test_jobs_that_came_together_end_like_lone_ones(
+def test_a_homogeneous_batch_ends_like_individual_jobs(
     deeds: list[str], typed: bool, slice_seconds: float
 ) -> None:
     with patch.object(job_asyncio_tasks, "SLICE_SECONDS", slice_seconds):
@@ -230,7 +230,7 @@ def test_jobs_that_came_together_end_like_lone_ones(
 
 
 async def run_alike(count: int, act: Callable[[int], Awaitable[None]]) -> None:
-    """Two times, because the first group finds a worker that knows nothing of its task."""
+    """Runs two batches, because the worker knows nothing about the task during the first."""
     app = Scheduler("http://127.0.0.1:1")
     app.task(name="act")(act)
     runner = Runner(executors_for(app.tasks.values(), Tools(SLOTS)), ReportQueue(), SLOTS)
@@ -242,7 +242,7 @@ async def run_alike(count: int, act: Callable[[int], Awaitable[None]]) -> None:
         await runner.wait_idle()
 
 
-def test_a_job_finds_nothing_that_others_have_tied_to_their_task() -> None:
+def test_a_job_sees_no_state_that_others_attached_to_their_asyncio_task() -> None:
     sessions: dict[object, list[int]] = {}  # as SQLAlchemy's `scopefunc=asyncio.current_task`
     found = []
 
@@ -260,7 +260,7 @@ def test_a_job_finds_nothing_that_others_have_tied_to_their_task() -> None:
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="Python has no eager tasks yet")
-def test_a_factory_that_begins_tasks_at_once_holds_up_no_job() -> None:
+def test_the_eager_task_factory_blocks_no_job() -> None:
     ended = []
 
     async def act(number: int) -> None:

@@ -1,4 +1,4 @@
-"""The examples of a shop on a real node: photos on all cores, and jobs in the views of Django."""
+"""Tests the shop examples on a real node: photos resized in processes, and jobs in Django views."""
 
 from __future__ import annotations
 

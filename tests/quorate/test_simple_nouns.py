@@ -1,5 +1,5 @@
-"""A noun that says its path, its view, its request and its columns: the client and the command line
-offer the rest."""
+"""Tests that a resource type needs only a path, a view, a request and columns to get its client
+methods and CLI commands."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class ClientWithGadgets(Client):
 
 @pytest.fixture
 async def url(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
-    """A server that keeps gadgets, and a command line that knows them by one line."""
+    """Starts a server that stores gadgets, and registers the command `gadgets` with the CLI."""
     kept: dict[str, dict[str, Any]] = {}
 
     async def many(request: web.Request) -> web.Response:
@@ -104,7 +104,7 @@ async def test_the_client_lists_gets_sets_and_deletes(url: str) -> None:
             await client.gadgets.get("")
 
 
-async def test_the_command_line_needs_one_line(
+async def test_one_registration_gives_all_cli_commands(
     url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def run(*words: str) -> tuple[int, str, str]:
@@ -128,7 +128,7 @@ async def test_the_command_line_needs_one_line(
     assert (code, "What it says: 100%." in out, "In cm. May be repeated." in out) == (0, True, True)
 
 
-def test_help_loads_nothing_of_the_nouns() -> None:
+def test_help_imports_no_client_or_wire_modules() -> None:
     code = (
         "import sys; from quorate.cli import main; main(['--help'])\n"
         "print([each for each in ('msgspec', 'aiohttp', 'quorate.clients.client',"
@@ -143,7 +143,7 @@ def _kinds_of_answers(kind: type[Answer] = Answer) -> Iterator[type[Answer]]:
         yield from (each, *_kinds_of_answers(each))
 
 
-def test_answers_leave_newer_servers_free_to_say_more() -> None:
+def test_response_types_have_no_literal_fields() -> None:
     for found in pkgutil.walk_packages(wire.__path__, "quorate.wire."):
         importlib.import_module(found.name)
     ours = [each for each in _kinds_of_answers() if each.__module__.startswith("quorate.wire.")]

@@ -1,4 +1,5 @@
-"""`quorate.testing.simulated`: a shop lives through weeks in which workers and leaders die."""
+"""Tests `quorate.testing.simulated` with a shop that runs for weeks while workers and leaders are
+killed."""
 
 from __future__ import annotations
 
@@ -100,19 +101,19 @@ async def test_every_order_is_paid_once_whoever_dies() -> None:
     assert shop.unpacked == [7]
     assert sum("worker" in line and "killed" in line for line in story) > 9
     assert sum("node" in line and "killed" in line for line in story) > 0
-    # At half past two in Berlin, also in the night that has no such time.
+    # The job runs at 02:30 in Berlin, and also in the night in which that time does not exist.
     nights = {night.date(): night for night in shop.nights}
     assert [*nights] == [SPRING.date() + timedelta(days) for days in range(len(nights))]
     assert {night.hour for day, night in nights.items() if day.day < 29 and day.month == 3} == {1}
     assert {night.hour for day, night in nights.items() if day.month == 4} == {0}
 
 
-async def test_a_seed_is_a_story() -> None:
+async def test_the_same_seed_gives_the_same_run() -> None:
     (_, first, _), (_, again, _), (_, other, _) = [await live(seed, 3) for seed in (7, 7, 8)]
     assert first == again != other
 
 
-def test_a_seed_is_the_same_story_in_every_process() -> None:
+def test_the_same_seed_gives_the_same_run_in_every_process() -> None:
     code = (
         "import asyncio, test_simulated as told\n"
         "print('STORY', '|'.join(asyncio.run(told.live(7, 3))[1]))"
@@ -129,7 +130,7 @@ def test_a_seed_is_the_same_story_in_every_process() -> None:
     assert told[0] == told[1]
 
 
-async def test_a_quiet_year_takes_a_moment_and_nothing_stays_changed() -> None:
+async def test_a_year_can_be_simulated_and_the_real_clock_is_restored() -> None:
     clock, now = time.time, time.time()
     async with simulated(Shop().app, nodes=1, workers=1) as world:
         await asyncio.sleep(365 * 86_400)
@@ -140,7 +141,7 @@ async def test_a_quiet_year_takes_a_moment_and_nothing_stays_changed() -> None:
     await asyncio.wait_for(asyncio.sleep(0.01), 60)
 
 
-async def test_what_does_not_work_says_why() -> None:
+async def test_unsupported_operations_fail_with_an_explanation() -> None:
     app = Scheduler()
 
     @app.task(max_retries=0)
@@ -193,7 +194,7 @@ async def test_a_failure_says_how_to_repeat_it() -> None:
 
 
 @pytest.mark.parametrize("minutes", [3, 90])  # few entries are replayed, many come as a snapshot
-async def test_whoever_leads_next_knows_all(minutes: int) -> None:
+async def test_a_new_leader_knows_all_finished_jobs(minutes: int) -> None:
     app = Scheduler()
 
     @app.every("1m")
@@ -214,7 +215,7 @@ async def test_whoever_leads_next_knows_all(minutes: int) -> None:
 
 
 async def test_killed_functions_leave_no_errors_behind(caplog: pytest.LogCaptureFixture) -> None:
-    """They would bury the failure of a test."""
+    """Such errors would hide the real failure of a user's test."""
     app = Scheduler()
 
     @app.task(max_retries=9)
@@ -230,7 +231,7 @@ async def test_killed_functions_leave_no_errors_behind(caplog: pytest.LogCapture
     assert [record for record in caplog.records if record.name == "asyncio"] == []
 
 
-async def test_who_is_killed_logs_nothing_of_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_killed_task_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     app = Scheduler()
 
     async def ask() -> None:
@@ -243,7 +244,7 @@ async def test_who_is_killed_logs_nothing_of_it(caplog: pytest.LogCaptureFixture
     async def visit() -> None:
         try:
             await ask()
-        except RuntimeError:  # Python's: ask() has not ended when it had to
+        except RuntimeError:  # Raised by Python, because ask() ignored GeneratorExit.
             logging.getLogger("shop").exception("no answer")
 
     async with simulated(app, seed=1) as world:
@@ -254,7 +255,7 @@ async def test_who_is_killed_logs_nothing_of_it(caplog: pytest.LogCaptureFixture
     assert [record for record in caplog.records if record.name == "shop"] == []
 
 
-async def test_a_job_that_hangs_is_out_of_time() -> None:
+async def test_a_job_that_hangs_times_out() -> None:
     app = Scheduler()
 
     @app.task(max_retries=0, timeout="1h")
@@ -268,7 +269,7 @@ async def test_a_job_that_hangs_is_out_of_time() -> None:
         assert timedelta(hours=1) <= world.now - begun < timedelta(hours=1, minutes=1)
 
 
-async def test_a_plain_function_that_sleeps_on_is_out_of_time() -> None:
+async def test_a_plain_function_that_keeps_sleeping_times_out() -> None:
     app = Scheduler()
 
     @app.task(max_retries=0, timeout="1h")
@@ -282,7 +283,7 @@ async def test_a_plain_function_that_sleeps_on_is_out_of_time() -> None:
         assert world.now.hour == 1
 
 
-async def test_too_many_jobs_are_foreseen() -> None:
+async def test_exceeding_jobs_max_is_predicted_or_detected() -> None:
     app = Scheduler()
 
     @app.every("1h")

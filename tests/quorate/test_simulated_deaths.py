@@ -1,4 +1,4 @@
-"""`quorate.testing.simulated`: what a killed worker has used goes on working for all others."""
+"""Tests that in `quorate.testing.simulated`, objects used by a killed worker keep working."""
 
 from __future__ import annotations
 
@@ -88,13 +88,13 @@ async def test_a_task_may_make_the_first_call(kind: str, caplog: pytest.LogCaptu
     assert errors(caplog) == []
 
 
-async def test_a_seed_is_a_story_also_if_tasks_submit() -> None:
+async def test_the_same_seed_gives_the_same_run_if_tasks_submit() -> None:
     first, again = [(await nights("plain", 3)).story for _ in range(2)]
     assert first == again
 
 
 @pytest.mark.parametrize("is_warm", [False, True])
-async def test_a_kill_within_a_submission_spares_that_of_the_test(
+async def test_killing_a_submitting_worker_spares_the_tests_own_submission(
     is_warm: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     app, submitting = Scheduler(), asyncio.Event()
@@ -214,7 +214,7 @@ async def test_calls_in_a_pool_die_with_whoever_made_them(threads: int) -> None:
         assert ended == ["test"]
 
 
-async def test_a_task_from_before_is_not_of_the_worker_that_wakes_it() -> None:
+async def test_an_older_asyncio_task_does_not_die_with_the_worker_that_wakes_it() -> None:
     app, mails = Scheduler(), asyncio.Queue[int]()
 
     @app.task(max_retries=9)

@@ -1,6 +1,5 @@
-"""`quorate.testing.simulated` beside what users' code and a long test run have: threads, locks,
-clocks that were imported by name, other event loops, and what waits for ever.
-"""
+"""Tests `quorate.testing.simulated` with threads, locks, clocks imported by name, other event
+loops, and code that waits forever."""
 
 from __future__ import annotations
 
@@ -31,7 +30,7 @@ LOCK = threading.Lock()
 
 
 async def outcome(function: Callable[..., Any], seed: int = 0) -> tuple[Any, float]:
-    """What a task of it returns, and how many hours that took."""
+    """Runs `function` as a task, and returns its result and the simulated hours it took."""
     app = Scheduler()
     task = app.task(max_retries=0, timeout="9d")(function)
     async with simulated(app, seed=seed, nodes=1, workers=1) as world:
@@ -79,7 +78,7 @@ async def test_threads_that_a_library_traces_take_turns_as_well(
     start = threading.Thread.start
 
     def traced_start(self: threading.Thread) -> None:
-        """As Sentry does it: a function around that of the method, which is called with `self`."""
+        """Wraps the thread's `run` method as Sentry does."""
         run = getattr(self.run, "__func__", self.run)
         monkeypatch.setattr(self, "run", lambda *_: run(threading.current_thread()))
         start(self)
@@ -139,7 +138,7 @@ async def test_async_code_may_use_threads_and_threads_event_loops() -> None:
     assert await outcome(run_loop) == (1, 1.0)
 
 
-async def test_texts_of_the_time_are_those_of_the_simulation() -> None:
+async def test_formatted_times_follow_the_simulated_clock() -> None:
     def tell() -> list[bool]:
         now = datetime.now()
         texts = time.strftime("%a %b %d %H"), time.ctime(), time.asctime()
@@ -151,7 +150,7 @@ async def test_texts_of_the_time_are_those_of_the_simulation() -> None:
     assert await outcome(tell) == ([True] * 3, 0.0)
 
 
-async def test_chance_comes_from_the_seed() -> None:
+async def test_random_values_come_from_the_seed() -> None:
     def draw() -> list[object]:
         return [str(uuid.uuid4()), random.random()]
 
@@ -161,7 +160,7 @@ async def test_chance_comes_from_the_seed() -> None:
 
 
 async def test_mocks_of_aiohttp_do_not_cut_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As aioresponses sets them."""
+    """The test patches aiohttp as aioresponses does."""
 
     async def refuse(session: object, method: str, url: str, **options: object) -> None:
         raise aiohttp.ClientConnectionError(f"mocked {method} {url}")
@@ -176,7 +175,7 @@ async def test_mocks_of_aiohttp_do_not_cut_the_cluster(monkeypatch: pytest.Monke
     assert await outcome(call) == ("mocked GET http://bank.example.org/", 0.0)
 
 
-async def test_whoever_waits_for_a_lock_gets_it_hours_later() -> None:
+async def test_a_wait_for_a_lock_can_take_simulated_hours() -> None:
     app = Scheduler()
 
     @app.task(max_retries=0, timeout="9h")
@@ -216,7 +215,7 @@ class TestUnittest(unittest.IsolatedAsyncioTestCase):
         assert await outcome(plain) == (1, 1.0)
 
 
-async def test_whoever_waits_for_ever_hears_for_what(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_endless_waits_raise_stuck_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stalls, "WAIT_S", 2.0)
     monkeypatch.setattr(stalls, "YEARS_S", 86_400.0 * 9)
     app = Scheduler()
@@ -230,7 +229,7 @@ async def test_whoever_waits_for_ever_hears_for_what(monkeypatch: pytest.MonkeyP
     def lock_twice() -> None:
         lock = threading.Lock()
         with lock:
-            lock.acquire(timeout=60)  # for ever, but for the end of this process
+            lock.acquire(timeout=60)  # The timeout only lets the test process exit.
 
     @app.task()
     async def turn_on() -> None:

@@ -1,4 +1,4 @@
-"""What a step of a workflow is handed is its first argument, as in a call."""
+"""Tests that the input of a workflow step becomes its first argument, as in a function call."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_one_value_is_the_first_of_several_arguments() -> None:
             link = await app.chain(load.job("a"), shrink, shrink).submit()
             group = await app.chain(app.group(shrink.job("a"), shrink.job("b", 9)), album).submit()
             data = await app.chain(load.job(NASTY), save).submit()
-            items = await each.submit(["a", {"path": "b", "width": 9}])  # as it was written before
+            items = await each.submit(["a", {"path": "b", "width": 9}])  # The older form.
             assert await link.result(60) == "a@80@80"
             assert await group.result(60) == "all: ['a@80', 'b@9']"
             assert await data.result(60) == [NASTY, False]

@@ -1,4 +1,4 @@
-"""Connections to the store of large outputs are few: each new one costs half a second of CPU."""
+"""Tests that connections to the large-output store are reused: each costs half a second of CPU."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from quorate.clients.large_outputs import LargeOutputs
 
 
 class Store(MemoryFileSystem):  # type: ignore[misc]
-    """Says who uses it, and does `first` before it takes a text."""
+    """Records each instance that writes, and calls `first[value]` before it writes that value."""
 
     protocol = "counted"
     cachable = False
@@ -42,7 +42,7 @@ def store() -> Iterator[type[Store]]:
 
 
 class Watched:
-    """A lock that tells who comes to it."""
+    """A lock that signals `came` whenever a thread tries to acquire it."""
 
     def __init__(self) -> None:
         self.came = threading.Semaphore(0)
@@ -56,7 +56,7 @@ class Watched:
         self._lock.release()
 
 
-def test_who_waits_for_a_new_connection_uses_it(
+def test_a_thread_that_waits_for_a_new_connection_shares_it(
     store: type[Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outputs, lock = LargeOutputs("counted://outputs"), Watched()
@@ -82,8 +82,8 @@ def test_who_waits_for_a_new_connection_uses_it(
     outputs.put(1, 1, b"first")
     assert is_slow.wait(60)
     assert len(store.opened) == 1
-    outputs.put(3, 1, b"third")  # by a new one
+    outputs.put(3, 1, b"third")  # This write fails, and opens a new connection.
     may_end.set()
     slow.join(60)
-    outputs.put(4, 1, b"fourth")  # the answer that came late has not brought the old one back
+    outputs.put(4, 1, b"fourth")  # The late response did not bring the old connection back.
     assert len(store.opened) == 2

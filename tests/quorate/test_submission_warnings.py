@@ -1,4 +1,4 @@
-"""Whoever submits jobs that no worker can take hears of it."""
+"""Tests that the client logs a warning when no worker can take a submitted job."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quorate.clients.submission_batching import post_batch
 from quorate.clients.transport import Response
 
 
-async def test_what_no_worker_can_take_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_warning_of_the_node_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     async def request(*_: object, **__: object) -> Response:
         job_id = next(ids)
         body = {"ids": [job_id], "errors": [], "warnings": [f"job {job_id}: it needs 7 ovens"]}

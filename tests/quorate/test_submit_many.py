@@ -1,4 +1,4 @@
-"""Many jobs of one task are made together: they say what each would say if it came alone."""
+"""Tests that `Task.submit_many` builds the same requests as individual submissions."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Move:
 
 
 class Name(str):
-    """What a library may hand over in place of a text."""
+    """A subclass of `str`, such as a library may return."""
 
 
 app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
@@ -91,7 +91,7 @@ MANY: list[tuple[Task[Any], list[Any]]] = [
 
 @pytest.fixture
 def bodies(monkeypatch: pytest.MonkeyPatch) -> list[list[bytes]]:
-    """The jobs of each request."""
+    """Replaces the transport, and records the jobs of each request."""
     found: list[list[bytes]] = []
 
     async def request(method: str, path: str, body: bytes, **more: Any) -> Response:
@@ -104,7 +104,7 @@ def bodies(monkeypatch: pytest.MonkeyPatch) -> list[list[bytes]]:
 
 
 @pytest.mark.parametrize(("task", "values"), MANY)
-async def test_they_are_what_each_would_be_alone(
+async def test_batched_jobs_equal_individual_submissions(
     task: Task[Any], values: list[Any], bodies: list[list[bytes]]
 ) -> None:
     handles = await task.submit_many(iter(values), delay=5, description="spring")
@@ -139,7 +139,7 @@ async def test_one_that_does_not_fit_is_refused_as_it_would_be_alone(
     assert bodies == []
 
 
-async def test_a_trace_is_told_of_each(bodies: list[list[bytes]]) -> None:
+async def test_each_job_carries_the_traceparent(bodies: list[list[bytes]]) -> None:
     trace = f"00-{'a' * 32}-{'b' * 16}-01"
 
     class Traces(Watcher):
@@ -154,7 +154,7 @@ async def test_a_trace_is_told_of_each(bodies: list[list[bytes]]) -> None:
     assert [msgspec.json.decode(job)["traceparent"] for job in bodies[0]] == [trace, trace]
 
 
-def test_they_are_requests_for_whoever_looks_at_them() -> None:
+def test_a_homogeneous_batch_is_a_sequence_of_requests() -> None:
     jobs = HomogeneousBatch(JobRequest(name="a", queue="q"), [b"1", b"[2]", b"3"])
     wanted = [JobRequest(name="a", queue="q", payload=msgspec.Raw(p)) for p in (b"1", b"[2]", b"3")]
     assert [*jobs] == wanted
@@ -162,5 +162,5 @@ def test_they_are_requests_for_whoever_looks_at_them() -> None:
     assert [*jobs.texts()] == [each.to_json() for each in wanted]
 
 
-def test_an_empty_list_asks_nobody() -> None:
+def test_an_empty_list_sends_no_request() -> None:
     assert asyncio.run(text.submit_many([])) == []

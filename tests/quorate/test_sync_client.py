@@ -1,4 +1,4 @@
-"""The client for code without an event loop: threads, forks, and the end of a program."""
+"""Tests the blocking client with threads, forks and interpreter shutdown."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_submit_sync_works_without_a_loop(observed: ObservedNode, app: Sch
     assert [observed.job(each.id)["payload"] for each in many] == ["a", "b"]
 
 
-async def test_a_script_that_closes_nothing_ends_without_a_word(observed: ObservedNode) -> None:
+async def test_a_script_that_closes_nothing_exits_silently(observed: ObservedNode) -> None:
     script = f"""
 from quorate import Scheduler, SyncClient
 app = Scheduler({observed.urls!r})
@@ -64,7 +64,7 @@ print(send.submit_sync("x").id, SyncClient({observed.urls!r}).submit("simulate")
 async def test_many_threads_may_use_submit_sync_for_the_first_time_at_once(
     observed: ObservedNode, app: Scheduler
 ) -> None:
-    """As those of a web server do after its start."""
+    """The threads of a web server do this right after it starts."""
     send = app.task()(_nothing)
     together, before = threading.Barrier(4), set(threading.enumerate())
 
@@ -93,7 +93,7 @@ async def test_a_call_under_way_ends_when_another_thread_closes_the_client(
 
 
 async def test_a_forked_process_submits_by_itself_and_ends(observed: ObservedNode) -> None:
-    """As the workers of gunicorn with --preload: they have the loop, but not its thread."""
+    """Like a worker of gunicorn with --preload, the child inherits the loop but not its thread."""
     script = f"""
 import os
 from quorate import Scheduler, SyncClient

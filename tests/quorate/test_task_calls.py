@@ -1,4 +1,5 @@
-"""Submissions written like calls: what becomes the payload, what is refused or never awaited."""
+"""Tests how call-style arguments become a payload, and how mistakes in a submission are
+reported."""
 
 from __future__ import annotations
 
@@ -76,7 +77,7 @@ def nothing() -> None: ...
         (lambda: resize.job("a.jpg"), b'{"photo":"a.jpg"}', {}),
         (lambda: resize.job("a", 3, key="k"), b'{"photo":"a","width":3}', {"unique_key": "k"}),
         (lambda: resize.job(payload={"photo": "a"}, priority=1), b'{"photo":"a"}', {"priority": 1}),
-        # As programs were written before there was `payload=`.
+        # The older form, from before `payload=` existed.
         (lambda: resize.job({"photo": "a", "width": 3}), b'{"photo":"a","width":3}', {}),
         (lambda: resize.job(Size("a", 3)), b'{"photo":"a","width":3}', {}),
         (lambda: resize.job(msgspec.Raw(b'{"photo":"a"}')), b'{"photo":"a"}', {}),
@@ -135,7 +136,7 @@ def test_a_submission_is_written_like_a_call(
         (lambda: nothing.job(3), PayloadInvalid, "takes no payload"),
     ],
 )
-def test_what_the_function_cannot_take_is_refused_at_once(
+def test_invalid_arguments_are_refused_at_once(
     submission: Callable[[], Any], kind: type[Exception], text: str
 ) -> None:
     with pytest.raises(kind, match=text):
@@ -165,13 +166,13 @@ def count(order: Order | None = None, copies: int = 1) -> None: ...
         (lambda: count.job({"copies": 2}), "as one mapping, use payload="),
     ],
 )
-def test_what_does_not_fit_is_told_of_what_was_meant(given: Callable[[], Any], told: str) -> None:
+def test_the_error_describes_the_likely_intent(given: Callable[[], Any], told: str) -> None:
     with pytest.raises(PayloadInvalid) as caught:
         given()
     assert told in str(caught.value)
 
 
-def test_one_of_many_is_what_it_would_be_alone() -> None:
+def test_submit_many_reads_each_value_as_submit_does() -> None:
     with submitted(app) as jobs:
         merge.submit_many_sync([{"data": 1, "key": 2}], key="k")
         resize.submit_many_sync(["a", {"photo": "b", "width": 3}], priority=1)
@@ -202,7 +203,7 @@ async def test_a_submission_that_was_never_awaited_says_so(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def told() -> list[str]:
-        """What other tests left tells of itself, too."""
+        """Returns the "never awaited" warnings, ignoring what other tests' garbage logs."""
         gc.collect()
         return [text for text in caplog.messages if "never awaited" in text]
 
@@ -218,7 +219,7 @@ async def test_a_submission_that_was_never_awaited_says_so(
     assert told() == []
 
 
-def test_the_types_of_the_blocking_client_are_those_of_the_other() -> None:
+def test_the_generated_types_of_the_blocking_client_are_current() -> None:
     """After a change of `Client` or `Context`: python tests/quorate/make_sync_types.py"""
     assert make_sync_types.TARGET.read_text(encoding="utf-8") == make_sync_types.text()
     made = make_sync_types.PLAIN_CALLS.read_text(encoding="utf-8")

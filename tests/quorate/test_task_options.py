@@ -49,7 +49,7 @@ async def test_options_apply_between_releases_and_follow_the_newest(
         assert await client.task_names.list() == []
 
 
-async def test_a_durable_function_that_calls_by_name_gets_them() -> None:
+async def test_a_durable_function_that_calls_by_name_gets_the_options() -> None:
     app = release_with(queue="pay", max_retries=20)
 
     @app.task()

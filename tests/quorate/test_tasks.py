@@ -1,4 +1,4 @@
-"""Tasks without any network: signatures, payload types, plain calls, the test kit."""
+"""Tests tasks without a network: signatures, payload types, direct calls and the test kit."""
 
 from __future__ import annotations
 

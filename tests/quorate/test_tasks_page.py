@@ -1,5 +1,5 @@
-"""The services with which pages begin work as they stand there, and pass the tests that pages have
-for them: in a pytest of their own, which nobody has configured."""
+"""Tests that the sample services in the manual pass the manual's own tests for them, in a separate
+pytest run without this project's configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Templates from Python: what is made of them can be awaited, and a rollback goes one step back."""
+"""Tests templates in the SDK: submitting them, awaiting the results, and rolling them back."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def client() -> AsyncIterator[Client]:
         yield client
 
 
-async def test_what_is_made_can_be_awaited(client: Client) -> None:
+async def test_jobs_and_workflows_from_templates_can_be_awaited(client: Client) -> None:
     app = Scheduler(client.transport.nodes)
 
     @app.task()
@@ -54,7 +54,7 @@ async def test_rollbacks_go_step_by_step(client: Client) -> None:
     rollback = client.templates.rollback
     assert (await rollback("t", reason="slow")).active_version == 2
     with pytest.raises(Conflict):
-        await rollback("t", if_version=3)  # who has not seen the first one
+        await rollback("t", if_version=3)  # A caller who missed the first rollback.
     assert (await rollback("t")).active_version == 1
     with pytest.raises(Conflict, match="no other version"):
         await rollback("t")

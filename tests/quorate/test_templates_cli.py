@@ -1,4 +1,4 @@
-"""`quorate templates`: files as people save them, plans, and lines that can be pasted."""
+"""Tests `quorate templates`: file formats, plans, and curl commands that can be pasted."""
 
 from __future__ import annotations
 
@@ -63,12 +63,12 @@ async def test_a_folder_is_planned_and_applied(typed: Typed, tmp_path: Path) -> 
     does = {each["name"]: (each["does"], each["active_version"]) for each in planned.lines}
     assert does["report"] == ("changed", 1)
     assert does["bad"] == ("refused", 0)
-    applied = await typed("apply", tmp_path, "--prune")  # bad stops nobody else's
+    applied = await typed("apply", tmp_path, "--prune")  # The bad file does not block the others.
     assert (applied.code, "did you mean name?" in applied.err) == (1, True)
     assert {each["name"]: each.get("active_version") for each in applied.lines}["report"] == 2
 
 
-async def test_what_has_left_a_folder_is_deleted_on_request(typed: Typed, tmp_path: Path) -> None:
+async def test_prune_deletes_templates_whose_files_are_gone(typed: Typed, tmp_path: Path) -> None:
     for name in ("old", "kept"):
         (tmp_path / f"{name}.json").write_text('{"job": {"name": "t"}}')
     await typed("apply", tmp_path)
@@ -87,7 +87,7 @@ async def test_what_has_left_a_folder_is_deleted_on_request(typed: Typed, tmp_pa
     assert done == {"kept": "same", "old": "deleted"}
 
 
-async def test_nobody_overwrites_what_he_has_not_seen(typed: Typed, tmp_path: Path) -> None:
+async def test_apply_does_not_overwrite_a_concurrent_change(typed: Typed, tmp_path: Path) -> None:
     file, plan = tmp_path / "t.json", tmp_path / "plan.jsonl"
     for priority in (1, 2):
         file.write_text(json.dumps({"job": {"name": "t", "priority": priority}}))
@@ -106,7 +106,7 @@ async def test_nobody_overwrites_what_he_has_not_seen(typed: Typed, tmp_path: Pa
     assert (await typed("history", "t")).lines[0]["activations"][0]["reason"] == "bad"
 
 
-async def test_files_come_back_as_they_went(typed: Typed, tmp_path: Path) -> None:
+async def test_export_and_import_round_trip(typed: Typed, tmp_path: Path) -> None:
     first, second = tmp_path / "first", tmp_path / "second"
     first.mkdir()
     (first / "Größe.json").write_text(json.dumps(REPORT), encoding="utf-8")
@@ -138,7 +138,7 @@ async def test_values_have_the_types_of_their_parameters(typed: Typed, tmp_path:
     assert (await typed("run", "report", "pages")).code == 2
 
 
-def test_a_line_can_be_pasted() -> None:
+def test_the_curl_command_is_quoted_for_a_shell() -> None:
     odd = 'O\'Neil "x" $HOME `ls`\n\\'
     view = TemplateView("a/b", parameters={"who": {"type": "string", "example": odd}})
     words = shlex.split(curl_line("http://n:1/", view, key="$QUORATE_KEY"))
@@ -147,7 +147,7 @@ def test_a_line_can_be_pasted() -> None:
     assert json.loads(words[-1]) == {"parameters": {"who": odd}}
 
 
-async def test_a_slip_in_a_file_is_named_with_what_is_meant(typed: Typed, tmp_path: Path) -> None:
+async def test_a_typo_in_a_file_gets_a_suggestion(typed: Typed, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"paramters": {}, "job": {"name": "x"}}')
     (tmp_path / "b.json").write_text('{"parameters": {"d": {"type": "dat"}}, "job": {"name": "x"}}')
     a, b = (each["error"] for each in (await typed("plan", tmp_path)).lines)
@@ -166,7 +166,7 @@ def test_options_may_stand_before_a_list() -> None:
         parsed("templates run report --dry-run day=2026-12-24 --kye k")
 
 
-async def test_a_line_finds_the_key_where_it_is(
+async def test_the_curl_command_reads_the_key_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "my key's"
@@ -185,7 +185,7 @@ async def test_a_line_finds_the_key_where_it_is(
     assert f"Bearer {file.read_text()}" in (await shell.communicate())[0].decode()
 
 
-def test_yaml_means_what_it_says() -> None:
+def test_yaml_has_no_surprising_conversions_or_duplicate_keys() -> None:
     told = read_yaml("on: no\nday: 2026-12-24\nat: 12:30\nzip: 007\nn: 12\nf: -1.5\nx: ~")
     assert told == {
         "on": "no", "day": "2026-12-24", "at": "12:30", "zip": "007", "n": 12, "f": -1.5, "x": None,

@@ -1,4 +1,4 @@
-"""Tests of code that submits: kept, run at once, against a node on a thread."""
+"""Tests the test kit: `submitted`, `eager` and the fixture `quorate_node`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def app() -> Scheduler:
 
 
 def view(app: Scheduler) -> int:
-    """As a blocking view of a web service."""
+    """Submits a job and waits for it, like a blocking view of a web service."""
     return int(app.tasks["double"].submit_sync(4, key="four", delay=60).result())
 
 

@@ -1,4 +1,4 @@
-"""A shop's whole code, tested without a node: what waits, gathers, follows and locks."""
+"""Tests workflows, deferrals, batches, follow-up jobs and locks under `eager`, without a node."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_chains_and_groups_of_blocking_code(app: Scheduler) -> None:
     ]
 
 
-def test_what_waits_gathers_or_locks(app: Scheduler) -> None:
+def test_deferrals_batches_follow_ups_and_locks(app: Scheduler) -> None:
     told: list[str | None] = []
 
     @app.task()
@@ -128,7 +128,7 @@ async def test_a_failure_is_undone(app: Scheduler, order: Flow) -> None:
         with pytest.raises(WorkflowFailed, match="no stock"):
             await run.result()
         assert [job.name for job in jobs] == ["order", "order.charge", "order.ship", "order.refund"]
-        assert (await run.retry()).status == "failed"  # all of it once more
+        assert (await run.retry()).status == "failed"  # The whole workflow runs again.
         assert len(jobs) == 7
 
 
@@ -154,7 +154,7 @@ async def test_the_undo_of_a_task_counts_in_a_chain_too(app: Scheduler) -> None:
     ]
 
 
-async def test_a_mail_in_place_of_a_text_message_needs_no_word_of_it(app: Scheduler) -> None:
+async def test_a_fallback_step_need_not_take_the_failed_step(app: Scheduler) -> None:
     flow = app.workflow("tell")
 
     @flow.task(name="take-money")

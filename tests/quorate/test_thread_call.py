@@ -1,4 +1,4 @@
-"""Ending a plain function, and what that leaves behind in its process: nothing."""
+"""Tests that `ThreadCall` interrupts a plain function without side effects on its process."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_function_ends_where_it_is_and_its_thread_goes_on() -> None:
             assert thread.submit(ThreadCall(lambda: sum(range(1_000)))).result(60) == 499_500
 
 
-def test_what_comes_while_a_function_ends_is_not_met_by_the_next() -> None:
+def test_a_late_interrupt_does_not_hit_the_next_function() -> None:
     with ThreadPoolExecutor(1) as thread:
         for _ in range(200):
             call = ThreadCall(lambda: "done")

@@ -1,4 +1,5 @@
-"""`quorate tls`: files that OpenSSL itself accepts, and nothing overwritten or left half done."""
+"""Tests that `quorate tls` writes files that OpenSSL accepts, and never overwrites a file or leaves
+partial results."""
 
 from __future__ import annotations
 
@@ -134,7 +135,7 @@ def test_an_authority_is_needed_and_its_key_must_fit(
     assert "ca.key does not belong to ca.crt" in text
 
 
-def test_show_says_whose_it_is_and_how_long(made: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_prints_names_and_days_left(made: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert issue(capsys, made, "--node", "[::1]:7001", "--days", "30")[0] == 0
     code, text = run(capsys, "show", str(made / "nodes" / "1-7001.crt"))
     assert code == 0
@@ -149,6 +150,6 @@ def test_show_says_whose_it_is_and_how_long(made: Path, capsys: pytest.CaptureFi
     assert "does not contain a certificate" in text
 
 
-def test_file_names_hold_no_surprises() -> None:
+def test_file_names_are_sanitised() -> None:
     assert file_stem("../../etc/x:1") == "..-..-etc-x-1"
     assert file_stem("[fe80::1%eth0]:7001") == "fe80-1-eth0-7001"

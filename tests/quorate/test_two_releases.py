@@ -1,5 +1,5 @@
-"""A function gets an argument more, or loses it again, while jobs of the other release wait, and
-while programs of both releases are running."""
+"""Tests that jobs stay compatible when a release adds or removes a parameter of a task, while jobs
+and programs of the other release still exist."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Order(msgspec.Struct):
 
 
 class Loose(msgspec.Struct):
-    """Any object at all can be read as one."""
+    """A struct that any JSON object can be decoded as."""
 
     order: int = 0
 
@@ -58,7 +58,7 @@ def one_optional(order: int | None = 5) -> None: ...
 def two_optional(order: int | None = 5, channel: str = "mail") -> None: ...
 
 
-NASTY = {"order": {"number": 1}, "channel": "sms"}  # of whoever fills in the form
+NASTY = {"order": {"number": 1}, "channel": "sms"}  # User input that looks like arguments.
 PAIRS = [
     (one_number, two_numbers, 7),
     (one_list, two_lists, [7]),
@@ -85,22 +85,22 @@ def test_a_job_means_the_same_to_both_releases(old: Any, new: Any, value: Any) -
     ("old", "new", "value"),
     [pair for pair in PAIRS if pair[2] is not NASTY and pair[0] is not one_loose],
 )
-def test_what_came_without_a_mark_is_read_as_far_as_it_can_be_known(
+def test_unmarked_payloads_are_read_where_they_are_unambiguous(
     old: Any, new: Any, value: Any
 ) -> None:
-    """From earlier releases and over HTTP."""
+    """Such payloads come from earlier releases and from plain HTTP requests."""
     before, after = _task(old), _task(new)
     alone, named = (
         mark_explicit_null(msgspec.json.encode(value)),
         msgspec.json.encode({"order": value}),
     )
     assert _read(before, alone) == _read(after, alone) == _read(after, named) == {"order": value}
-    if old not in (one_dict, one_untyped):  # to which it may be an order that has a field `order`
+    if old not in (one_dict, one_untyped):  # These could take `named` for the order itself.
         assert _read(before, named) == {"order": value}
 
 
 def test_an_argument_that_a_worker_does_not_know_waits_for_another_worker() -> None:
-    """Not for ever, and only if its submitter's function had that argument."""
+    """The job waits only for a limited time, and only if the submitter's task had that argument."""
     raw = _sent(_task(two_numbers), 7, channel="sms")
     stub = ContextStub(attempt=3)
     token = CURRENT.set(lambda: stub)
@@ -129,13 +129,13 @@ def test_an_argument_that_a_worker_does_not_know_waits_for_another_worker() -> N
         CURRENT.reset(token)
 
 
-def test_an_empty_object_for_no_arguments_is_told_to_workers_of_the_first_releases() -> None:
-    """They compare the payload with these two letters."""
+def test_an_empty_object_for_no_arguments_is_sent_unchanged() -> None:
+    """Workers of the first releases compare the payload with exactly these two bytes."""
     assert _sent(_task(lambda: None), {}) == b"{}"
 
 
 def test_fields_of_data_never_become_arguments() -> None:
-    """Not even where the function needs one more by now, so that the job cannot run."""
+    """This holds even if the function now needs a second argument, so that the job cannot run."""
 
     def needs_two(order: dict[str, Any], channel: str) -> None: ...
 
@@ -143,7 +143,7 @@ def test_fields_of_data_never_become_arguments() -> None:
         _read(_task(needs_two), _sent(_task(one_dict), NASTY))
 
 
-def test_who_is_told_of_another_job_may_get_an_argument_more() -> None:
+def test_a_follow_up_task_may_gain_a_parameter() -> None:
     def refund(job: EndedJob) -> None: ...
     def refund_now(job: EndedJob, channel: str = "mail") -> None: ...
     def perhaps(job: EndedJob | None = None) -> None: ...
@@ -156,8 +156,8 @@ def test_who_is_told_of_another_job_may_get_an_argument_more() -> None:
     assert _read(_task(perhaps), b"null") == {}
 
 
-def test_who_does_not_ask_about_the_other_job_is_called_without_it() -> None:
-    """A function may follow another job that was not made for that."""
+def test_a_follow_up_without_a_job_parameter_is_called_without_it() -> None:
+    """A function can be a follow-up even if it was not written as one."""
     told = msgspec.json.encode(EndedJob(id="7", name="ship", status="failed")).decode()
 
     def nothing() -> None: ...

@@ -1,4 +1,4 @@
-"""Workflows from typed functions, against a real node, and how the terminal draws them."""
+"""Tests workflows of typed functions against a real node, and their drawing in a terminal."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def test_a_payload_that_the_first_step_cannot_take_begins_nothing() -> Non
     await app.close()
 
 
-def test_a_graph_that_cannot_be_is_refused_where_it_is_written() -> None:
+def test_a_dependency_on_another_workflows_step_is_refused() -> None:
     app = Scheduler("http://127.0.0.1:1")
     flow, other = app.workflow("a"), app.workflow("b")
 
@@ -211,7 +211,7 @@ async def test_a_group_is_a_list_however_many_there_are() -> None:
         await app.close()
 
 
-async def test_a_step_whose_task_says_what_follows_a_failure() -> None:
+async def test_a_step_keeps_the_on_failure_of_its_task() -> None:
     async with local_node() as url:
         app = Scheduler(url, retry_seconds=10)
         told: asyncio.Queue[str | None] = asyncio.Queue()
@@ -303,7 +303,7 @@ async def test_a_payload_that_an_inner_first_step_cannot_take_begins_nothing() -
         await app.chain(app.tasks["inner.begin"]).submit()
 
 
-async def test_what_a_step_goes_through_may_be_larger_than_other_outputs() -> None:
+async def test_the_input_of_a_fan_out_may_exceed_the_output_limit() -> None:
     async with local_node() as url:
         app = Scheduler(url, retry_seconds=10)
         flow = app.workflow("pages")
@@ -350,7 +350,7 @@ async def test_what_a_step_returned_chooses_the_next_one() -> None:
         await app.close()
 
 
-async def test_a_workflow_has_so_much_time() -> None:
+async def test_a_workflow_fails_at_its_timeout() -> None:
     async with local_node() as url:
         app = Scheduler(url, retry_seconds=10)
         flow = app.workflow("slow")
@@ -408,7 +408,7 @@ async def test_a_step_reads_the_results_of_all_items_by_page() -> None:
         await app.close()
 
 
-async def test_a_run_that_only_its_key_remembers_can_be_looked_at(
+async def test_an_evicted_run_can_be_viewed_through_its_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("cluster.machine.workflows.table.KEPT_MAX", 1)

@@ -1,4 +1,5 @@
-"""A job that waits for others holds no slot: else parents in all slots would wait for ever."""
+"""Tests that a job releases its slot while it waits for other jobs. Otherwise parents could fill
+all slots and wait forever."""
 
 from __future__ import annotations
 
@@ -64,10 +65,10 @@ async def test_a_workflow_for_each_item(app: Scheduler) -> None:
     assert view.status == "completed", view
 
 
-async def test_more_parents_than_may_wait_come_to_their_end(
+async def test_more_parents_than_the_waiting_limit_still_finish(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What each submits would begin after all of them, and they would hold every slot by then."""
+    """If the children queued behind all parents, the parents would fill every slot first."""
     monkeypatch.setattr("quorate.worker.job_context_backend.MANY_WAITING_JOBS", 2)
     monkeypatch.setattr("quorate.worker.job_context_backend.WAITING_MAX", 4)
     inner = app.workflow("inner")
@@ -97,7 +98,7 @@ async def test_more_parents_than_may_wait_come_to_their_end(
             assert [await job.result(60) for job in jobs] == [*range(12)]
 
 
-async def test_beyond_a_bound_they_keep_their_slots(
+async def test_waiting_jobs_beyond_the_limit_keep_their_slots(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("quorate.worker.job_context_backend.WAITING_MAX", 2)

@@ -1,4 +1,4 @@
-"""Silence ends: who waits in vain learns why, whether workers or the whole cluster are missing."""
+"""Tests that a waiting caller learns the reason, such as a missing worker or a cluster outage."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_a_job_that_no_worker_knows_says_so(
         await app.close()
 
 
-async def test_a_job_that_was_put_off_tells_what_was_said() -> None:
+async def test_a_deferred_job_explains_its_reason() -> None:
     async with local_node() as url:
         app = Scheduler(url)
 
@@ -73,7 +73,7 @@ async def test_web_requests_learn_soon_that_the_cluster_is_down(
     monkeypatch.setitem(sys.modules, "gunicorn", sys)
     assert patience.default_seconds() == 2.0
     token = CURRENT.set(lambda: Context(1, 1, "job"))
-    assert patience.default_seconds() == 30.0  # nobody waits for a job like that
+    assert patience.default_seconds() == 30.0  # No web request waits for a job's calls.
     CURRENT.reset(token)
     monkeypatch.setattr(patience, "WEB_SECONDS", 0.2)
     async with Client("http://127.0.0.1:1,http://127.0.0.1:2") as client:

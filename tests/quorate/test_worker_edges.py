@@ -1,4 +1,4 @@
-"""A worker and tasks that do not behave: deaf threads, swallowed cancellations, a blocked loop."""
+"""Tests a worker whose tasks misbehave: stuck threads, swallowed cancellations, a blocked loop."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.stopped_clock import StoppedClock
 
 
 @pytest.mark.usefixtures("no_pauses")
-async def test_a_function_out_of_time_is_ended_before_its_job_is_tried_again(
+async def test_a_timed_out_function_is_ended_before_its_job_is_retried(
     observed: ObservedNode,
     app: Scheduler,
     start_worker: StartWorker,
@@ -51,13 +51,13 @@ async def test_a_function_out_of_time_is_ended_before_its_job_is_tried_again(
 
 
 @pytest.mark.usefixtures("no_pauses")
-async def test_a_function_that_nothing_can_stop_is_told_and_given_up_late(
+async def test_an_unstoppable_function_is_reported_as_overdue_and_abandoned_later(
     observed: ObservedNode,
     app: Scheduler,
     start_worker: StartWorker,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It waits in C: the attempt goes on, so the cluster must not begin another one."""
+    """The function blocks in C, so the attempt continues. The cluster must not start another."""
     for name in ("COOPERATIVE_SECONDS", "REINTERRUPT_SECONDS"):
         monkeypatch.setattr(f"quorate.worker.runner.{name}", 0.05)
     monkeypatch.setattr("quorate.worker.runner.HUNG_SECONDS", 0.5)
@@ -80,11 +80,11 @@ async def test_a_function_that_nothing_can_stop_is_told_and_given_up_late(
     await observed.until(lambda: ["over", []] in link.frames)
 
 
-async def test_a_worker_that_is_ended_at_once_leaves_no_alarm_and_accuses_no_job(
+async def test_an_aborted_worker_leaves_no_alarm_and_fails_no_job(
     observed: ObservedNode, app: Scheduler, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A timer that rings in the program that starts anew ends it before it has begun. Its jobs run
-    again elsewhere: they have not failed."""
+    """A leftover timer would kill the restarted program before it is ready. The worker's jobs have
+    not failed, because they run again elsewhere."""
     worker = Worker(app, nodes=observed.urls)
     job_id = await observed.add("simulate", {"execution_time_ms": 600_000})
     running = asyncio.ensure_future(worker.run(handle_signals=True))
@@ -98,7 +98,7 @@ async def test_a_worker_that_is_ended_at_once_leaves_no_alarm_and_accuses_no_job
     assert "failed at attempt" not in caplog.text
 
 
-async def test_a_watchdog_that_never_lives_is_not_started_for_ever(
+async def test_a_watchdog_that_keeps_dying_is_not_restarted_forever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/true")
@@ -121,7 +121,7 @@ async def test_a_watchdog_that_never_lives_is_not_started_for_ever(
 async def test_a_function_that_raises_stop_iteration_fails_as_others_do(
     observed: ObservedNode, app: Scheduler, start_worker: StartWorker
 ) -> None:
-    """Which `next` does without a match; no future takes that exception."""
+    """`next` raises StopIteration if nothing matches, and a future cannot hold that exception."""
 
     @app.task(max_retries=0)
     def first(numbers: list[int]) -> int:
@@ -146,7 +146,7 @@ async def test_failures_of_built_in_tasks_log_no_frames(
 
 
 @simulation()
-async def test_a_task_that_swallows_its_cancellation_is_reported_and_told_again(
+async def test_a_task_that_swallows_its_cancellation_is_reported_and_cancelled_again(
     cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.runner.REINTERRUPT_SECONDS", 0.1)
@@ -169,13 +169,13 @@ async def test_a_task_that_swallows_its_cancellation_is_reported_and_told_again(
     assert (told, worker.running) == (3, 0)
 
 
-async def test_a_run_that_shall_stop_is_not_over_before_it_has_really_ended(
+async def test_a_job_that_is_asked_to_stop_runs_until_its_thread_has_ended(
     observed: ObservedNode,
     app: Scheduler,
     start_worker: StartWorker,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Another one waits for its end: a thread that does not look at its flag holds that up."""
+    """Another run may be waiting for this one, so it must not be reported as ended too early."""
     monkeypatch.setattr("quorate.worker.runner.REINTERRUPT_SECONDS", 0.05)
     monkeypatch.setattr("quorate.worker.runner.HUNG_SECONDS", 0.1)
     started, gate, left = threading.Event(), threading.Event(), threading.Event()
@@ -192,7 +192,7 @@ async def test_a_run_that_shall_stop_is_not_over_before_it_has_really_ended(
     handle = await deaf.submit()
     await asyncio.to_thread(started.wait, 5)
     observed.ask_to_stop(handle.id)
-    # By the time this has run the sweep has insisted more than once.
+    # This job is meant to last until the runner has interrupted the thread more than once.
     after = await app.submit("simulate", {"duration_ms": 200})
     assert (await after.wait(60)).status == "completed"
     assert observed.status(handle.id) == "running"
@@ -229,7 +229,7 @@ async def test_only_the_task_that_blocks_the_loop_is_named(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """It has ended when the loop turns again, while its neighbours still run."""
+    """The blocking job has ended by the time the loop resumes, while the other job still runs."""
     monkeypatch.setattr("quorate.worker.runner.BLOCKED_SECONDS", 0.1)
     monkeypatch.setattr("quorate.worker.runner.ALARM_SECONDS", 0.05)
     blocked = asyncio.Event()

@@ -1,4 +1,4 @@
-"""Tasks that hurt their worker: each costs itself something, and nobody else."""
+"""Tests that a task that blocks or crashes its worker does as little harm as possible to others."""
 
 from __future__ import annotations
 
@@ -62,17 +62,17 @@ def hangs(path: str) -> None:
 
 @pytest.fixture
 def start(start_process: StartProcess) -> StartProcess:
-    """A `quorate worker` of its own, with the tasks above."""
+    """Starts `quorate worker` in a separate process, with the tasks above."""
     return partial(start_process, APP)
 
 
 def beats(observed: ObservedNode) -> list[dict[str, Any]]:
-    """What was said to the nodes for workers that could not speak."""
+    """Returns the heartbeats that a watchdog sent on behalf of a blocked worker."""
     bodies = [request.json for request in observed.to("/heartbeat")]
     return [body for body in bodies if "blocked_seconds" in body]
 
 
-async def test_a_worker_whose_loop_is_blocked_is_spoken_for(
+async def test_the_watchdog_sends_heartbeats_for_a_blocked_worker(
     observed: ObservedNode, start: StartProcess
 ) -> None:
     observed.set_worker_ttl(1.0)
@@ -85,7 +85,7 @@ async def test_a_worker_whose_loop_is_blocked_is_spoken_for(
     assert "blocked" in await ended(process)
 
 
-async def test_what_a_blocked_loop_cannot_begin_is_handed_over(
+async def test_jobs_that_a_blocked_worker_cannot_start_are_released(
     observed: ObservedNode, start: StartProcess
 ) -> None:
     blocker = await observed.add("blocks", 4)
@@ -98,17 +98,17 @@ async def test_what_a_blocked_loop_cannot_begin_is_handed_over(
     await observed.until(lambda: len(handed_over()) == len(waiting))
     assert handed_over() == [f"/v1/jobs/{job_id}/release" for job_id in waiting]
     assert observed.status(blocker) == "running"
-    for job_id in (blocker, *waiting):  # here nobody else is there to take them
+    for job_id in (blocker, *waiting):  # There is no other worker to take them.
         assert (await observed.finished(job_id))["status"] == "completed"
     assert [observed.job(job_id)["attempt"] for job_id in (blocker, *waiting)] == [1, 2, 2]
     process.terminate()
     await ended(process)
 
 
-async def test_a_stopped_worker_is_not_spoken_for(
+async def test_the_watchdog_sends_no_heartbeats_for_a_stopped_worker(
     observed: ObservedNode, start: StartProcess
 ) -> None:
-    """Who stands still by SIGSTOP does not work: others have to take its jobs."""
+    """A worker that is stopped by SIGSTOP does no work, so other workers must take its jobs."""
     observed.set_worker_ttl(0.4)
     process = await start()
     process.send_signal(signal.SIGSTOP)
@@ -147,7 +147,7 @@ async def test_a_child_that_is_told_to_stop_does_not_stop_its_worker(
 async def test_a_function_that_hangs_ends_with_its_process_and_the_worker_goes_on(
     observed: ObservedNode, start: StartProcess, tmp_path: Path
 ) -> None:
-    """The same process starts anew, so that whoever watches over it notices nothing."""
+    """The worker restarts in the same process, so its supervisor notices nothing."""
     pids = tmp_path / "pids"
     job_id = await observed.add("hangs", str(pids), timeout_seconds=0.1, max_retries=0)
     process = await start("--slots", "1")
@@ -178,7 +178,7 @@ async def test_a_worker_that_a_task_has_killed_is_started_again(
 async def test_a_worker_that_computes_beyond_all_timeouts_is_started_again(
     observed: ObservedNode, start: StartProcess
 ) -> None:
-    """On its event loop, in C, which looks for no signals."""
+    """The task computes in C on the event loop, where no signal handler can run."""
     observed.set_worker_ttl(1.0)
     process = await start("--restart", "--slots", "1")
     (first,) = observed.workers
@@ -191,8 +191,8 @@ async def test_a_worker_that_computes_beyond_all_timeouts_is_started_again(
 async def test_a_function_that_holds_up_its_worker_beyond_its_timeout_is_named(
     observed: ObservedNode, start: StartProcess
 ) -> None:
-    """A regular expression without end, in a thread, where no signal reaches it. A neighbour that
-    has an hour does not make the worker stand still for as long."""
+    """A runaway regular expression runs in a thread, where no signal can interrupt it. Another
+    job's timeout of an hour must not keep the worker blocked for that long."""
     observed.set_worker_ttl(1.0)
     process = await start("--restart", "--slots", "2")
     (first,) = observed.workers

@@ -1,4 +1,4 @@
-"""What links and the outbox promise about dead peers, strange frames and resending."""
+"""Tests the worker's connection and `ReportQueue`: dead nodes, unknown frames and resending."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_results_gather_and_stay_held_until_acknowledged() -> None:
     outbox.restart([(4, 1)], 7)
     again = [unpack(frame) for frame in outbox.take_frames()]
     assert again == [["failed", 4, [[3, 2, "ValueError", "bad", True, None]], 7]]
-    outbox.ack(3)  # of the connection before: means nothing now
+    outbox.ack(3)  # An ack from the previous connection is ignored.
     assert outbox.held == {(3, 2)}
     outbox.ack(4)
     await outbox.wait_empty()
@@ -130,7 +130,7 @@ async def test_a_silent_node_is_left(cluster: ObservedCluster) -> None:
 
 
 @simulation()
-async def test_an_idle_worker_beats_its_heart(cluster: ObservedCluster) -> None:
+async def test_an_idle_worker_sends_heartbeats(cluster: ObservedCluster) -> None:
     await cluster.start_worker()
     link = cluster.streams[-1]
     await cluster.until(lambda: len(link.sent("heartbeat")) >= 8)  # twice as long as the TTL
@@ -207,7 +207,7 @@ async def test_leaving_with_results_that_nobody_took_is_an_error(
 async def test_a_program_with_a_worker_inside_ends_well_when_the_cluster_ends_first(
     cluster: ObservedCluster, app: Scheduler, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As all copies of a service do that carry their own nodes."""
+    """This happens when all instances of a service with embedded nodes shut down together."""
     async with cluster.new_worker(grace=0) as worker:
         await worker.registered.wait()
         link = cluster.streams[-1]

@@ -1,4 +1,4 @@
-"""The long-poll twin: the same jobs, ends and leaving as over the stream."""
+"""Tests that a long-polling worker runs jobs, reports results and stops like a streaming one."""
 
 from __future__ import annotations
 
@@ -59,10 +59,10 @@ async def test_a_result_survives_lost_answers_and_dead_nodes(
 
 
 @simulation()
-async def test_a_result_that_is_not_kept_fails_its_job_alone(
+async def test_a_result_that_the_node_refuses_fails_only_its_job(
     cluster: ObservedCluster, app: Scheduler
 ) -> None:
-    """Without any result the job would be handed out again and again."""
+    """If the worker reported nothing, the job would be assigned again and again."""
     gate = asyncio.Event()
 
     @app.task()
@@ -166,7 +166,7 @@ async def test_a_killed_worker_leaves_no_suspended_coroutine(
 
 
 @simulation()
-async def test_a_worker_whose_key_has_ended_says_so_once(
+async def test_a_refused_key_is_logged_once(
     cluster: ObservedCluster,
     app: Scheduler,
     caplog: pytest.LogCaptureFixture,
@@ -179,7 +179,7 @@ async def test_a_worker_whose_key_has_ended_says_so_once(
     assert len(said) == 1
 
 
-async def test_all_that_was_said_goes_in_place_of_its_lines() -> None:
+async def test_a_resent_log_replaces_the_pending_lines() -> None:
     outbox, key, other = ReportQueue(), (7, 1), (8, 1)
     outbox.log(key, "begun")
     outbox.log(other, "a line")
@@ -191,7 +191,7 @@ async def test_all_that_was_said_goes_in_place_of_its_lines() -> None:
 
 
 @simulation(worker_ttl_seconds=3600)
-async def test_nobody_waits_for_a_heartbeat_to_hear_of_a_job_that_goes_on_after_its_time(
+async def test_an_overdue_attempt_triggers_a_heartbeat_at_once(
     cluster: ObservedCluster, app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.runner.COOPERATIVE_SECONDS", 0.01)
@@ -241,7 +241,7 @@ async def test_text_that_utf_8_cannot_hold_is_escaped_wherever_a_task_leaves_it(
     app: Scheduler,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """As the names of old files are."""
+    """File names in a legacy encoding contain such surrogates."""
 
     @app.task(max_retries=0)
     async def names(ctx: Context, fails: bool) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""What a worker says that it costs, and what it saves."""
+"""Tests a worker's price options, and the savings that are reported for off-peak hours."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_the_price_holds_in_its_hours(
 
 @pytest.mark.usefixtures("no_pauses")
 async def test_only_off_peak_hours_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The worker stays the same, and a job that runs while the price changes goes on."""
+    """The worker keeps its id when its price changes, and a running job continues."""
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     monkeypatch.setattr(resources, "time_of_day", lambda: time(12))
     async with local_node(tmp_path, worker_ttl_seconds=2) as url, asyncio.timeout(60):

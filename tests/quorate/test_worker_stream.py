@@ -1,4 +1,4 @@
-"""A worker over the stream: every end of a job, failover, and leaving."""
+"""Tests a worker on the WebSocket stream: job outcomes, failover and shutdown."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ async def test_a_job_that_shall_stop_says_how_it_ended(
 
 
 @simulation(nodes=3)
-async def test_results_without_ack_are_said_again_to_the_new_leader(
+async def test_unacknowledged_results_are_resent_to_the_new_leader(
     cluster: ObservedCluster, app: Scheduler
 ) -> None:
     worker = await cluster.start_worker()
@@ -275,7 +275,7 @@ async def test_progress_and_logs_reach_the_node(cluster: ObservedCluster, app: S
 
 
 @simulation(nodes=3)
-async def test_the_next_leader_hears_what_a_running_job_has_said(
+async def test_logs_and_progress_are_resent_to_the_new_leader(
     cluster: ObservedCluster, app: Scheduler
 ) -> None:
     gate = asyncio.Event()
@@ -391,6 +391,6 @@ async def test_an_idle_worker_asks_about_a_node_that_is_silent(cluster: Observed
 
 
 async def asks(cluster: ObservedCluster, times: int) -> None:
-    """Waits until the nodes were asked this many more times who leads."""
+    """Waits until the nodes have received `times` more requests for the current leader."""
     before = len(cluster.to("/v1/cluster"))
     await cluster.until(lambda: len(cluster.to("/v1/cluster")) >= before + times)

@@ -1,5 +1,5 @@
-"""An application that is watched by Sentry and OpenTelemetry, also in the processes of its tasks:
-each writes what it would send to a file of the folder WATCHED_FOLDER."""
+"""A sample application that is instrumented with Sentry and OpenTelemetry, including its task
+processes. Both write their data to files in WATCHED_FOLDER instead of sending it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ log = logging.getLogger("shop")
 
 
 def told(kind: str) -> list[dict[str, Any]]:
-    """Everything of that kind, whichever process has told it."""
+    """Returns all items of this kind that any process has written."""
     files = Path(os.environ["WATCHED_FOLDER"]).glob(f"{kind}-*")
     return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 
@@ -102,7 +102,7 @@ def takes_number(number: int) -> int:
 
 
 async def play() -> None:
-    """In a program of its own, as Sentry changes many libraries."""
+    """Runs the sample jobs. Call it in a separate process, as Sentry patches many libraries."""
     async with local_node() as url:
         app.use_nodes(url)
         async with Worker(app):

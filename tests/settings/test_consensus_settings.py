@@ -1,4 +1,4 @@
-"""What consensus makes of a node's settings."""
+"""Tests the consensus configuration that is derived from a node's settings."""
 
 from __future__ import annotations
 

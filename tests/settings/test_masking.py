@@ -1,4 +1,4 @@
-"""Credentials in addresses are shown nowhere; all else in them is, so that errors stay of use."""
+"""Tests that credentials in URLs are masked everywhere, while the rest of a URL stays readable."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_what_is_not_secret_stays(text: str) -> None:
 ADDRESS = "http://alice:PASSWORD@host/b?sig=SIGNED"
 
 
-def test_settings_show_the_address_of_the_store_without_them() -> None:
+def test_settings_mask_the_credentials_of_the_backup_store() -> None:
     settings = Settings(backup_folder=Path("b"), backup_store=ADDRESS)
     assert settings.backup_store == ADDRESS
     assert settings.public()["backup_store"] == "http://(hidden)@host/b?sig=(hidden)"
@@ -76,19 +76,19 @@ def test_settings_show_the_address_of_the_store_without_them() -> None:
         ["--advertise-http", "alice:PASSWORD@host:port"],
     ],
 )
-def test_nor_do_errors_of_settings(argv: list[str]) -> None:
+def test_settings_errors_mask_credentials(argv: list[str]) -> None:
     with pytest.raises(SettingsError) as caught:
         Settings.load(argv, {})
     assert "PASSWORD" not in str(caught.value)
 
 
-def test_nor_do_errors_of_backups() -> None:
+def test_backup_errors_mask_credentials() -> None:
     with pytest.raises(BackupError, match="host") as caught:
         Store(ADDRESS.replace("http", "nosuch"))
     assert "PASSWORD" not in str(caught.value) and "SIGNED" not in str(caught.value)
 
 
-def test_nor_do_lines_that_a_library_logs() -> None:
+def test_log_lines_of_libraries_mask_credentials() -> None:
     record = logging.LogRecord("fsspec.http", logging.DEBUG, "", 0, "GET %s", (ADDRESS,), None)
     assert (
         CredentialMaskingFormatter("%(message)s").format(record)
@@ -96,7 +96,7 @@ def test_nor_do_lines_that_a_library_logs() -> None:
     )
 
 
-def test_a_long_line_is_masked_in_time_that_grows_with_its_length() -> None:
-    """Anybody can have one logged; with a search from each address to the end it took minutes."""
+def test_masking_takes_linear_time() -> None:
+    """Any client can get such a line logged, and a quadratic search would take minutes."""
     line = "://a:b," * 100_000
     assert without_credentials(line) == line

@@ -1,4 +1,4 @@
-"""A setting that has no effect any more still starts a node, and keeps its metrics."""
+"""Tests that a node still accepts a retired setting, and still exports its metrics."""
 
 import aiohttp
 

@@ -1,4 +1,4 @@
-"""Layers, one clear line for every mistake, and the rules between settings."""
+"""Tests a node's settings: precedence of sources, one-line errors, and rules between settings."""
 
 import argparse
 import re
@@ -229,7 +229,7 @@ def test_a_misspelt_variable_is_refused_and_a_clients_variable_is_not() -> None:
 
 
 def variables_of(parser: argparse.ArgumentParser) -> Iterator[str]:
-    """Those that the help of a command and of its verbs names."""
+    """Yields the environment variables named in the help of a command and its subcommands."""
     yield from re.findall(r"\bQUORATE_[A-Z_]+", parser.format_help())
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
@@ -237,7 +237,7 @@ def variables_of(parser: argparse.ArgumentParser) -> Iterator[str]:
                 yield from variables_of(each) if name != "node" else ()
 
 
-def test_a_node_starts_beside_each_variable_of_the_command_line() -> None:
+def test_a_node_ignores_the_variables_of_the_cli() -> None:
     others = {*variables_of(build_parser())} - {*map(variable_of, Settings.__struct_fields__)}
     assert len(others) > 100
     assert load(**dict.fromkeys(others - {CONFIG_VARIABLE}, "1")) == Settings()
@@ -268,14 +268,14 @@ def test_a_secret_may_come_from_a_file(tmp_path: Path) -> None:
         load("--cluster-secret-file", str(tmp_path / "missing"))
 
 
-def test_an_encryption_key_is_one() -> None:
+def test_an_encryption_key_must_be_64_hex_digits() -> None:
     assert load("--encryption-key", f"{'ab' * 32}\n{'CD' * 32}").encryption_key
     for wrong in ("", "secret", "ab" * 31, "xy" * 32):
         assert "generate a key with `openssl rand -hex 32`" in refusal("--encryption-key", wrong)
 
 
-def test_whatever_sounds_like_a_secret_is_one() -> None:
-    """Who adds a setting with such a name has to say in the table that nobody may see it."""
+def test_settings_with_secret_sounding_names_are_marked_secret() -> None:
+    """A new setting with such a name must be declared as a secret."""
     words = ("secret", "password", "token", "credential", "api_key", "encryption_key")
     infos = msgspec.structs.fields(Settings)
     named = [
@@ -319,7 +319,7 @@ def test_with_tls_any_address_may_be_used() -> None:
         (["--peers", "10.0.0.2:7001,10.0.0.3:7001"], "is loopback, so 10.0.0.2:7001 cannot reach"),
     ],
 )
-def test_what_is_hardly_meant_is_warned_about(argv: list[str], warning: str) -> None:
+def test_questionable_settings_cause_a_warning(argv: list[str], warning: str) -> None:
     (line,) = load(*argv).warnings()
     assert warning in line
 

@@ -1,4 +1,4 @@
-"""Settings as people and Windows save and type them: read as meant, or refused by name."""
+"""Tests settings in common encodings and spellings: each is read as intended or clearly refused."""
 
 from pathlib import Path
 
@@ -43,7 +43,7 @@ def test_a_file_in_an_old_code_page_is_refused_with_the_place(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("value", ['"data/n1"', "data/n1\r", "'data/n1'\r"])
-def test_what_tools_leave_around_a_value_is_no_part_of_it(value: str) -> None:
+def test_quotes_and_carriage_returns_around_a_value_are_stripped(value: str) -> None:
     around = value.replace("data/n1", "127.0.0.1:24060")
     settings = load(QUORATE_DATA=value, QUORATE_HTTP=around)
     assert (settings.data, settings.http) == (Path("data/n1"), "127.0.0.1:24060")
@@ -53,7 +53,7 @@ def test_what_tools_leave_around_a_value_is_no_part_of_it(value: str) -> None:
 def test_a_folder_whose_name_has_quotes_is_still_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that has begun in it keeps what it has stored."""
+    """A node that was started with such a folder must still find its data."""
     monkeypatch.chdir(tmp_path)
     Path('"data').mkdir()
     Path('"data/n1"').mkdir()
@@ -70,10 +70,10 @@ def test_a_comment_is_no_part_of_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("value", ["$HOME/n1", "${DATA}", "%DATA%/n1", "$(pwd)/n1"])
-def test_a_variable_that_nobody_fills_in_is_no_folder(
+def test_an_unexpanded_variable_is_refused_as_a_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value: str
 ) -> None:
-    """Files of variables and TOML do not: the node would begin in a new, empty folder."""
+    """Env files and TOML do not expand variables, so the node would start in an empty folder."""
     monkeypatch.chdir(tmp_path)
     assert f"data = {value!r} (QUORATE_DATA) names a variable" in refusal(QUORATE_DATA=value)
     path = tmp_path / "node.toml"
@@ -83,7 +83,7 @@ def test_a_variable_that_nobody_fills_in_is_no_folder(
     assert load(QUORATE_DATA=value).data == Path(value)
 
 
-def test_a_secret_is_taken_as_it_is_and_doubts_are_told() -> None:
+def test_a_secret_keeps_its_quotes_and_causes_a_warning() -> None:
     settings = load(QUORATE_CLUSTER_SECRET=f'"{SECRET}"')
     assert settings.cluster_secret == f'"{SECRET}"'
     (line,) = settings.warnings()
@@ -123,7 +123,7 @@ def test_values_may_have_a_unit(tmp_path: Path) -> None:
         ("QUORATE_HEARTBEAT_MS", "75 parsecs", "cannot read '75 parsecs'"),
     ],
 )
-def test_values_that_are_not_sure_are_refused_by_name(variable: str, value: str, why: str) -> None:
+def test_ambiguous_values_are_refused_by_name(variable: str, value: str, why: str) -> None:
     line = refusal(**{variable: value})
     assert f"{value!r} ({variable}) is refused" in line
     assert why in line
@@ -131,7 +131,7 @@ def test_values_that_are_not_sure_are_refused_by_name(variable: str, value: str,
 
 @pytest.mark.parametrize(("size", "read"), [("512MB", 489), ("100kB", 1), ("0MB", 0)])
 def test_a_size_is_rounded_up_to_the_unit_of_its_setting(size: str, read: int) -> None:
-    """0 would mean that there is no limit."""
+    """Rounding down could give 0, which means no limit."""
     assert load(QUORATE_MEMORY_LIMIT_MB=size).memory_limit_mb == read
 
 

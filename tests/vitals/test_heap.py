@@ -1,4 +1,4 @@
-"""What a thread has used and let go, others can have: measured in a process of its own."""
+"""Tests, in a subprocess, that threads share one malloc heap and so can reuse freed memory."""
 
 from __future__ import annotations
 

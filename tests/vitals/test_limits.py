@@ -1,4 +1,4 @@
-"""What can run out: where the limits come from, and that each crossing is said once."""
+"""Tests memory and file limits: where they come from, and that each threshold is logged once."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_the_setting_comes_first(tmp_path: Path) -> None:
     assert bound_of(100, proc, cgroups) == MemoryLimit(100 << 20, "memory_limit_mb")
 
 
-def test_of_nested_groups_the_tightest_counts(tmp_path: Path) -> None:
+def test_the_tightest_of_nested_cgroups_counts(tmp_path: Path) -> None:
     files = {
         "a/b/memory.max": "max\n",
         "a/memory.max": f"{GIB}\n",
@@ -51,7 +51,7 @@ def test_in_a_container_the_own_group_may_look_like_the_root(tmp_path: Path) -> 
     assert (bound.limit, used_bytes(bound)) == (2 * GIB, 9)
 
 
-def test_the_first_version_of_groups_is_understood(tmp_path: Path) -> None:
+def test_cgroups_v1_is_understood(tmp_path: Path) -> None:
     membership = "5:devices:/\n4:memory:/box\n0::/\n"
     files = {
         "memory/box/memory.limit_in_bytes": f"{GIB}\n",
@@ -77,7 +77,7 @@ def test_without_a_limit_there_is_none(
     assert used_bytes(bound) == resident > 1 << 20
 
 
-def test_what_the_heap_keeps_is_not_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_heap_memory_does_not_count_as_used(monkeypatch: pytest.MonkeyPatch) -> None:
     vitals = Vitals(memory_limit_mb=100)
     for rss, free, used in ((50, 30, 50), (95, 30, 65), (95, 30, 65), (70, 30, 70)):
         monkeypatch.setattr(malloc_tuning, "free_bytes", lambda free=free: free << 20)
@@ -94,7 +94,7 @@ def test_the_heap_tells_what_is_free() -> None:
 
 
 def levels(caplog: pytest.LogCaptureFixture, level: ResourceUsage, *used: int) -> list[str]:
-    """What the log said at each step."""
+    """Returns the log levels of the records that each amount in `used` causes."""
     said = []
     for amount in used:
         caplog.clear()
@@ -103,7 +103,7 @@ def levels(caplog: pytest.LogCaptureFixture, level: ResourceUsage, *used: int) -
     return said
 
 
-def test_each_crossing_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_each_threshold_crossing_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "quorate.vitals")
     level = ResourceUsage("things", 1, 100, "get more")
     assert levels(caplog, level, 79, 80, 79, 81, 76, 80) == ["", "WARNING", "", "", "", ""]
@@ -115,7 +115,7 @@ def test_each_crossing_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
     assert levels(caplog, level, 74, 80) == ["INFO", "WARNING"]
 
 
-def test_all_at_once_is_said_too(caplog: pytest.LogCaptureFixture) -> None:
+def test_crossing_both_thresholds_at_once_logs_both(caplog: pytest.LogCaptureFixture) -> None:
     level = ResourceUsage("things", 1, 100, "get more")
     assert levels(caplog, level, 95) == ["WARNING ERROR"]
     assert "95 of 100 things are in use: new work is refused" in caplog.text
@@ -129,7 +129,7 @@ def test_without_a_limit_nothing_runs_out(caplog: pytest.LogCaptureFixture) -> N
 
 @pytest.fixture
 def few_files(monkeypatch: pytest.MonkeyPatch) -> dict[str, tuple[int, int]]:
-    """The limits as the operating system would keep them."""
+    """Fakes the limits on open files, and returns their current values."""
     kept = {"now": (1_024, 4_096)}
     monkeypatch.setattr(resource, "getrlimit", lambda which: kept["now"])
     monkeypatch.setattr(resource, "setrlimit", lambda which, limits: kept.update(now=limits))
@@ -166,7 +166,7 @@ def test_too_few_files_for_what_is_expected_is_said_with_the_fix(
 
 
 @in_own_process  # The threads and the garbage of other tests close files at any time.
-def test_what_is_open_is_counted(tmp_path: Path) -> None:
+def test_open_file_descriptors_are_counted(tmp_path: Path) -> None:
     before = file_descriptors.count()
     with (tmp_path / "x").open("w"), (tmp_path / "y").open("w"):
         assert file_descriptors.count() == before + 2

@@ -1,4 +1,4 @@
-"""Standing still: what the thread sees, whom it excuses, and when it gives up."""
+"""Tests the event loop watchdog: which stalls it reports or ignores, and when it gives up."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WARN_S = WARN_MS / 1000
 
 
 class Watched:
-    """A watch whose thread is the test, on a clock that the test moves."""
+    """A `LoopWatch` on a manual clock. The test takes the place of its thread."""
 
     def __init__(self, exit_s: float = 0.0) -> None:
         self.now_s = 100.0
@@ -41,11 +41,11 @@ class Watched:
         self.chores += 1
 
     def turn(self, late_s: float = 0.0) -> None:
-        """The loop gets to a timer."""
+        """Simulates the event loop running the watchdog's timer, `late_s` seconds late."""
         self.watch.on_timer(self.now_s - late_s)
 
     def wake(self, late_s: float = 0.0) -> None:
-        """The thread wakes when it wanted to, or later."""
+        """Simulates the watchdog's thread waking up, `late_s` seconds after it planned to."""
         self.now_s += self._pause_s + late_s
         self._pause_s = self.watch.check(self.now_s)
 
@@ -92,7 +92,7 @@ def test_a_stall_is_one_line_with_the_stack_and_one_count(caplog: pytest.LogCapt
     assert watched.watch.stalls_total == 2
 
 
-def test_who_was_paused_as_a_whole_is_not_told_to_be_stuck(
+def test_a_pause_of_the_whole_process_is_not_reported_as_stuck(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     watched = Watched(exit_s=5.0)
@@ -105,7 +105,7 @@ def test_who_was_paused_as_a_whole_is_not_told_to_be_stuck(
     assert watched.watch.longest_stall_s == 60.0
 
 
-def test_who_is_stuck_after_a_pause_is_found_a_moment_later(
+def test_a_loop_that_is_stuck_after_a_pause_is_detected(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     watched = Watched()
@@ -126,7 +126,7 @@ def test_a_loop_that_is_stuck_for_good_is_given_up_once() -> None:
     assert "has stood still for 3.00 s" in why and "event_loop_watchdog.py" in why
 
 
-def test_time_that_the_machine_took_from_all_does_not_count_towards_giving_up() -> None:
+def test_pauses_of_the_whole_process_do_not_count_towards_giving_up() -> None:
     watched = Watched(exit_s=3.0)
     watched.wake()
     for _ in range(4):
@@ -135,14 +135,14 @@ def test_time_that_the_machine_took_from_all_does_not_count_towards_giving_up() 
     assert watched.stuck == []
 
 
-def test_without_anybody_to_tell_it_only_logs() -> None:
+def test_without_an_exit_timeout_a_stall_is_only_logged() -> None:
     watched = Watched()
     for _ in range(100):
         watched.wake()
     assert watched.watch.stalls_total == 1
 
 
-def test_small_things_are_done_once_a_second() -> None:
+def test_the_periodic_callback_runs_once_a_second() -> None:
     watched = Watched()
     for _ in range(20):
         watched.turn()
@@ -184,7 +184,7 @@ def stand_still_until(seen: threading.Event) -> None:
     assert seen.wait(10)
 
 
-async def test_nothing_is_watched_for_when_that_is_off(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_zero_threshold_disables_the_watch(caplog: pytest.LogCaptureFixture) -> None:
     done = threading.Event()
     watch = LoopWatch(lambda late_ms: None, 0, 1.0, lambda why: None, done.set)
     watch.start()
@@ -197,7 +197,7 @@ async def test_nothing_is_watched_for_when_that_is_off(caplog: pytest.LogCapture
 
 
 def test_a_stall_explains_what_happens_right_after_it() -> None:
-    """Also to whom the loop gets before its timers, and not for ever."""
+    """The stall is visible even to code that runs before the loop's timers, and fades later."""
     watched = Watched()
     watched.now_s += 0.4
     assert watched.watch.stall_seconds() == pytest.approx(0.4)
@@ -224,7 +224,7 @@ def test_the_load_follows_the_time_on_the_cpu(
 
 
 @pytest.mark.parametrize("load", [0.0, 0.5])
-def test_a_thread_rests_as_the_loop_is_busy_and_not_for_ever(
+def test_a_throttled_thread_sleeps_in_proportion_to_load_up_to_a_limit(
     monkeypatch: pytest.MonkeyPatch, load: float
 ) -> None:
     rests_s: list[float] = []

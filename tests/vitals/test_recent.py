@@ -1,4 +1,4 @@
-"""The last lines of the log, and stacks as text."""
+"""Tests the buffer of recent log lines, and the stack dumps of tasks and threads."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_a_node_keeps_lines_while_it_lives() -> None:
     assert [line.split()[-1] for line in vitals.recent.lines()] == ["during"]
 
 
-async def test_tasks_tell_where_they_wait_and_like_ones_share_a_line() -> None:
+async def test_task_stacks_show_where_tasks_wait_and_group_identical_ones() -> None:
     gate = asyncio.Event()
 
     async def inner() -> None:

@@ -1,5 +1,5 @@
-"""A project of Django on a real node. Its tests run in a process of their own, by Django's runner:
-settings are for a whole process."""
+"""Tests a Django project on a real node. The project's tests run in a separate process under
+Django's test runner, because settings are global to a process."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_project_of_django(quorate_node: str, tmp_path: Path) -> None:
 
 
 def test_a_project_may_have_tasks_of_celery_only() -> None:
-    """Before Django 6 and without django-tasks; its worker finds the outbox by its alias."""
+    """Without Django's tasks API, the worker still finds the outbox by its database alias."""
     program = """
 import sys
 sys.modules["django.tasks"] = sys.modules["django_tasks"] = None

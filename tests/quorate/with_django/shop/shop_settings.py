@@ -1,5 +1,5 @@
-"""A project whose databases are on the server that SHOP_SERVER names, or files, as connections of
-those in memory are never closed."""
+"""Settings of the test project. Its databases are on the server that SHOP_SERVER names, or else in
+SQLite files, because connections to in-memory databases are never closed."""
 
 import os
 from pathlib import Path
@@ -48,7 +48,7 @@ INSTALLED_APPS = [
     "orders",
     *(["django_tasks"] if VERSION < (6, 0) else []),
 ]
-# Tables of Django's own in one step each, for speed.
+# Skip the migrations of Django's own apps and create their tables directly, which is faster.
 MIGRATION_MODULES = dict.fromkeys(("admin", "auth", "contenttypes", "sessions"))
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
@@ -78,7 +78,7 @@ TASKS = {
 
 
 def __getattr__(name: str) -> object:
-    """Addresses, once the applications are ready."""
+    """Builds `urlpatterns` lazily, once the applications are loaded."""
     if name != "urlpatterns":
         raise AttributeError(name)
     from django.contrib import admin

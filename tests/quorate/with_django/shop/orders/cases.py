@@ -43,7 +43,7 @@ def setUpModule() -> None:
 
 
 def ended(result):
-    """Results have no way to wait."""
+    """Polls until the result is finished, because Django's results have no way to wait."""
     give_up_at = time.monotonic() + 30
     while not result.is_finished and time.monotonic() < give_up_at:
         result.refresh()
@@ -51,7 +51,7 @@ def ended(result):
 
 
 def left_to_commit() -> int:
-    """Rows of the outbox."""
+    """Returns the number of rows in the outbox."""
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT count(*) FROM quorate_outbox")
         return cursor.fetchone()[0]
@@ -59,7 +59,7 @@ def left_to_commit() -> int:
 
 @contextmanager
 def away(**more: object) -> Iterator[str]:
-    """A cluster at whose address nobody listens."""
+    """Points the task backend at an address where no node listens."""
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         nodes = f"http://127.0.0.1:{silent.getsockname()[1]}"
