@@ -443,8 +443,7 @@ async def test_c5_a_follower_that_lags_a_little_needs_no_snapshot(
 def test_c5_a_transfer_outlives_the_next_snapshot(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, guarded: bool
 ) -> None:
-    """Otherwise each new snapshot would restart the transfer, and a slow follower never catch
-    up."""
+    """Otherwise each new snapshot restarts the transfer, and a slow follower never catches up."""
     entries = [command("x", index, 1) for index in range(2, 30)]
     disabled = off(guarded, "c5_keep_transfer")
     world = World(

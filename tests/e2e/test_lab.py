@@ -1,5 +1,4 @@
-"""Tests the scheduler lab's exercises on one node with two workers, through the routes without
-/v1."""
+"""Tests the scheduler lab's exercises on one node with two workers, through the plain routes."""
 
 from __future__ import annotations
 

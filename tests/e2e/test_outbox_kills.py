@@ -1,5 +1,4 @@
-"""Tests that outbox jobs commit with their orders, even while applications and relays are
-killed."""
+"""Tests that outbox jobs commit with their orders while applications and relays are killed."""
 
 from __future__ import annotations
 

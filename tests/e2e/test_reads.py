@@ -1,5 +1,4 @@
-"""Tests read consistency levels on followers, on a paused or cut-off leader, and without a
-quorum."""
+"""Tests read consistency on followers, on a paused or cut-off leader, and without a quorum."""
 
 from __future__ import annotations
 
@@ -82,7 +81,7 @@ async def test_a_paused_leader_serves_no_stale_read(cluster: LocalCluster) -> No
                 asyncio.ensure_future(read(cluster, old, job_id, "linearizable"))
                 for job_id in ids * 4
             ]
-            await asyncio.sleep(0.2)  # they are on their way; nothing tells when they have arrived
+            await asyncio.sleep(0.2)  # Lets the reads arrive, which cannot be observed.
         finally:
             old.signal(signal.SIGCONT)
         answers = set(await asyncio.gather(*reads))

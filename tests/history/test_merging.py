@@ -1,5 +1,4 @@
-"""Tests that merging small chunks loses, duplicates and changes no row, despite reads and
-faults."""
+"""Tests that merging small chunks loses, duplicates or changes no row, even under faults."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def test_chunks_where_no_single_job_matches_all_filters_are_not_read(
     assert read == [1]
 
 
-def test_chunks_of_others_stay_unread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_tenants_chunks_are_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(tmp_path / "history.sqlite", cache_bytes=0)
     for n in range(CHUNKS):
         whose = "blue" if n else "red"

@@ -162,8 +162,7 @@ def test_a_write_that_meets_a_full_disk_leaves_nothing_half_done(path: Path) -> 
 
 
 def test_a_durable_write_writes_even_where_nothing_changes(path: Path) -> None:
-    """SQLite does not sync for a commit that writes nothing, so earlier writes would stay
-    unsynced."""
+    """SQLite skips the sync for an empty commit, which would leave earlier writes unsynced."""
     store = Store(path)
     log = path.with_name(path.name + "-wal")
     store.write(ended([job(1)]), 1, durable=False, complete_to=1)

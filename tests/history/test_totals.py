@@ -1,4 +1,4 @@
-"""Sums of finished jobs are those of the jobs, whatever becomes of their chunks."""
+"""Tests that the hourly and daily totals match the finished jobs, whatever happens to chunks."""
 
 from __future__ import annotations
 
@@ -66,10 +66,10 @@ def _sums(store: Store, kind: str = "task", span_ms: int = DAY_MS) -> dict[Key, 
 def test_each_end_of_a_job_is_counted_however_soon_it_came_back(
     store: Store, is_replay: bool
 ) -> None:
-    """Nodes write at times of their own, and count the same."""
+    """Nodes batch their writes differently, but must get the same counts."""
     ends = [job(i, i, "failed") for i in (1, 2, 3)] + [job(i, i + 3, "cancelled") for i in (2, 3)]
     ends += [job(3, 7), job(4, 8)]
-    if is_replay:  # the log is applied again after a crash, and these were written before it
+    if is_replay:  # These rows were written before a crash, and the log is then replayed.
         store.write(ended(ends[:3]), 3, durable=False)
     for _ in range(1 + is_replay):
         once = ended(ends)
@@ -84,13 +84,13 @@ def test_each_end_of_a_job_is_counted_however_soon_it_came_back(
     ]  # fmt: skip
 
 
-def test_sums_are_those_of_the_jobs(
+def test_totals_match_the_jobs(
     tmp_path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(merging, "FIRST", merging.MergePass("merged_to", 16, 2))
     merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
     rows = _rows(1, 300)
-    for start in range(0, 300, 3):  # small chunks, which are merged between the others
+    for start in range(0, 300, 3):  # small chunks, which are merged along the way
         store.write(ended(rows[start : start + 3]), start + 3, durable=False)
         if start % 60 == 0:
             _work(merger)
@@ -110,11 +110,9 @@ def test_sums_are_those_of_the_jobs(
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_sums_of_what_was_just_written_are_those_of_the_file(store: Store, seed: int) -> None:
+def test_totals_from_recent_chunks_match_those_from_the_file(store: Store, seed: int) -> None:
     rng = random.Random(seed)
-    for first in range(
-        1, 1000, 100
-    ):  # of some nothing is kept but the file: they are too different
+    for first in range(1, 1000, 100):  # Chunks of dissimilar jobs are not kept in memory.
         like = rng.random() < 0.7
         rows = _rows(first, 1, first) * 100 if like else _rows(first, 100, first)
         rows = [replace(row, job_id=first + at) for at, row in enumerate(rows)]
@@ -130,7 +128,7 @@ def test_sums_of_what_was_just_written_are_those_of_the_file(store: Store, seed:
     assert not len(store.recent_chunks)
 
 
-def test_what_no_sum_has_yet_is_known(tmp_path: Path, store: Store) -> None:
+def test_uncounted_ms_reports_jobs_that_are_not_in_the_totals(tmp_path: Path, store: Store) -> None:
     merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
     assert hourly_and_daily_totals.uncounted_ms(store.db) == 0
     store.write(ended(_rows(1, 50)), 50, durable=False)
@@ -139,7 +137,7 @@ def test_what_no_sum_has_yet_is_known(tmp_path: Path, store: Store) -> None:
     assert hourly_and_daily_totals.uncounted_ms(store.db) == 0
 
 
-def test_who_asks_has_the_others_counted_sooner(tmp_path: Path, store: Store) -> None:
+def test_speed_up_shortens_the_pauses_of_the_maintenance(tmp_path: Path, store: Store) -> None:
     for start in range(1, 50, 5):  # a chunk each
         store.write(ended(_rows(start, 5)), start + 5, durable=False)
     upkeep = Maintenance(tmp_path / "history.sqlite", store, 0, ManualClock(NOW_MS))
@@ -150,7 +148,7 @@ def test_who_asks_has_the_others_counted_sooner(tmp_path: Path, store: Store) ->
     upkeep.close()
 
 
-def test_durations_are_known_to_a_tenth(store: Store) -> None:
+def test_duration_quantiles_are_accurate_to_ten_percent(store: Store) -> None:
     total = Total(spread=hourly_and_daily_totals.histogram_of([10, 20, 1_000]), longest_ms=1_000)
     total.add(Total(spread=hourly_and_daily_totals.histogram_of([10, 1_000]), longest_ms=1_000))
     assert total.quantile_ms(0.5) == pytest.approx(20, rel=0.1)
@@ -158,7 +156,7 @@ def test_durations_are_known_to_a_tenth(store: Store) -> None:
     assert Total().quantile_ms(0.5) is None
 
 
-def test_a_queue_and_a_name_that_never_met_are_not_searched_for(
+def test_totals_rule_out_a_search_for_an_unseen_pair_of_queue_and_name(
     tmp_path: Path, store: Store
 ) -> None:
     merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
@@ -171,7 +169,7 @@ def test_a_queue_and_a_name_that_never_met_are_not_searched_for(
     )  # the whole file, which has one chunk
     assert store.page(wanted, 100, 9) == ([], None)
     late = job(51, 51, "failed", name="z", queue="mail", finished_ms=NOW_MS)
-    store.write(ended([late]), 51, durable=False)  # and is not counted yet
+    store.write(ended([late]), 51, durable=False)  # not in the totals yet
     assert [row.job_id for row in store.page(wanted, 100, 9)[0]] == [51]
 
 
@@ -194,13 +192,13 @@ def test_names_are_bounded(store: Store, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(hourly_and_daily_totals, "NAMES_MAX", 3)
     sums = {(NOW_MS, Key("task", "q", f"n{n}", "completed")): Total(1) for n in range(9)}
     hourly_and_daily_totals.write_totals(store.db, 0, 1, sums, [])
-    hourly_and_daily_totals.write_totals(store.db, 0, 1, sums, [])  # somebody else has counted them
+    hourly_and_daily_totals.write_totals(store.db, 0, 1, sums, [])  # a repeat changes nothing
     found = _sums(store)
     assert len(found) == 4
     assert found[Key("task", "", "", "completed")].jobs == 6
 
 
-def test_what_has_no_name_left_is_still_its_tenants(
+def test_jobs_beyond_the_limit_of_names_still_count_for_their_tenant(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hourly_and_daily_totals, "NAMES_MAX", 2)
@@ -214,7 +212,7 @@ def test_what_has_no_name_left_is_still_its_tenants(
 
 
 @pytest.mark.parametrize("at_once", [False, True])
-def test_what_was_tried_before_a_replay_is_counted_once(store: Store, at_once: bool) -> None:
+def test_attempts_before_a_manual_retry_are_counted_once(store: Store, at_once: bool) -> None:
     tried = [
         PastAttempt(n, 1, NOW_MS + 1_000 * n, NOW_MS + 1_000 * n + 100 * n, "failed")
         for n in range(1, 4)
@@ -238,12 +236,12 @@ def test_what_was_tried_before_a_replay_is_counted_once(store: Store, at_once: b
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_what_was_undone_is_as_if_it_had_not_ended(tmp_path: Path, seed: int) -> None:
-    """In whatever parts it is written, and if the log is applied again after a crash."""
+def test_undone_ends_do_not_count_in_the_totals(tmp_path: Path, seed: int) -> None:
+    """This holds however the rows are batched, and if the log is replayed after a crash."""
     rng = random.Random(seed)
     failed = PastAttempt(1, 1, NOW_MS + 10, NOW_MS + 30, "failed")
     tried = {"attempts": (failed,), "attempt": 1, "failures": 1, "started_ms": NOW_MS + 10}
-    names = {"failed": UNDONE, "completed": ""}  # errors have the names that users gave them
+    names = {"failed": UNDONE, "completed": ""}  # A user's error may also be named UNDONE.
     first = [replace(row, error_type=names[row.status]) for row in _rows(1, 50, seed)]
     first += [replace(row, job_id=row.job_id + 50, **tried) for row in first]
     last = [replace(row, index=300 + row.job_id) for row in first]
@@ -274,9 +272,7 @@ def test_what_was_undone_is_as_if_it_had_not_ended(tmp_path: Path, seed: int) ->
         assert {key: total for key, total in other.items() if total.jobs or total.ran} == one
 
 
-def test_sums_know_when_jobs_came_and_how_often_they_were_tried(
-    tmp_path: Path, store: Store
-) -> None:
+def test_totals_record_due_times_and_retries(tmp_path: Path, store: Store) -> None:
     merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
     first = PastAttempt(1, 1, NOW_MS + 1_000, NOW_MS + 3_000, "failed")
     common = {"name": "a", "queue": "mail", "started_ms": NOW_MS + 9_000, "attempt": 2}

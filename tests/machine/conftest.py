@@ -1,4 +1,4 @@
-"""`pytest tests/machine --rewrite` writes the answers of scenarios; review the diff."""
+"""`pytest tests/machine --rewrite` rewrites the scenarios' expected output. Review the diff."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ def bugs_raise(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def lists_are_read_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those of tests are short."""
+    """Lowers the chunk size, so that the short lists of tests are also read in several parts."""
     monkeypatch.setattr(items, "READ_AT_ONCE", 2)

@@ -1,5 +1,4 @@
-"""Snippets: texts with a name. What a new resource type takes in the machine, see
-`test_new_resource_type`."""
+"""Snippets (named texts): the example of a new resource type for `test_new_resource_type`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes the life of a job into docs/use/jobs.md, from the table.
+"""Generates the section on a job's lifecycle in docs/use/jobs.md from the transition table.
 
 PYTHONPATH=. python tests/machine/lifecycle_page.py
 """
@@ -10,9 +10,9 @@ from pathlib import Path
 from cluster.machine.jobs.lifecycle import LIFECYCLE, REASON, STATUS
 
 PAGE = Path(__file__).parents[2] / "docs" / "use" / "jobs.md"
-HEADING = "## The life of a job\n"  # the last section: all behind it is written from here
+HEADING = "## The life of a job\n"  # The last section. Everything after it is generated.
 
-# What the names do not say; "": they say all.
+# Explains each state. A state whose name says everything has "", and gets no row in the table.
 MEANING = {
     "scheduled": "The job is not due yet, or it waits for other jobs (reason `dependencies`).",
     "ready": "The job is due and waits for a worker.",
@@ -30,7 +30,7 @@ def section() -> str:
 
 
 def _diagram() -> list[str]:
-    """By status, as users see it: what happens among the pending states is told below."""
+    """Draws the transitions between statuses. The table below it explains the pending states."""
     merged: dict[tuple[str, str], dict[str, None]] = {}
     for (state, event), after in LIFECYCLE.items():
         if STATUS[state] != STATUS[after]:
@@ -42,7 +42,7 @@ def _diagram() -> list[str]:
 
 
 def _states() -> list[str]:
-    """The status of a job is its state, but for those that have a reason."""
+    """Explains the states. A job's status is its state, except for the pending states."""
     waiting = [f"`{name}`" for name in REASON.values()]
     lines = [
         f"The `status` of a job that is {', '.join(waiting[:-1])} or {waiting[-1]} is `pending`; "

@@ -1,4 +1,4 @@
-"""Random calls of other jobs by functions."""
+"""Generates random commands in which durable functions call other jobs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Random moves of durable functions."""
+"""Generates random commands for durable functions, their questions and their mailboxes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from cluster.machine.state import State
 
 
 def function(state: State, m: Move) -> c.Command:
-    """What the functions of some running jobs say, mostly in the right order."""
+    """Generates the next operations of some running functions, mostly in a valid order."""
     moves: list[JournalOperation | Begin] = []
     if m.b == 6:
         moves.append(Begin(0, 0, 0, (Record(b'"s"', m.c % 4, b"1", m.d % 2),)))
@@ -64,7 +64,7 @@ def function(state: State, m: Move) -> c.Command:
 
 
 def question(state: State, m: Move) -> c.Command:
-    """Somebody answers, or people are told."""
+    """Answers a question, or sends its notification."""
     known = [row.id for row in questions(state).rows()]
     question_id = max(pick(known, m.a), 0) % (1 << 53)
     if m.b % 3:

@@ -1,7 +1,7 @@
-"""Random but mostly sensible commands: a move is five small integers, so that it shrinks well.
+"""Generates random, mostly valid commands. A move is five small integers, so it shrinks well.
 
-What the integers mean is decided against the state: an id is picked among those that exist, an
-attempt is usually the right one. Every sixth pick is nonsense on purpose.
+The integers are interpreted against the state: an id is picked among the existing ids, and an
+attempt number is usually the current one. Some picks are invalid on purpose.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def _submit(state: State, m: Move) -> c.Command:
     if m.a % 3 == 2:
         groups.append(_group(state, Move(m.kind, m.b, m.a, m.d, m.c)))
     key = ("", "", "", "k1", "k2")[m.b % 5]
-    if m.b % 7 == 6:  # of a relay, which counts up but for repetitions
+    if m.b % 7 == 6:  # the key of an outbox relay, which increases but may repeat
         key = numbered_key(("r1", "r2", "red.r1")[m.d % 3], m.c % 4 + len(state.tables.jobs) // 4)
     if m.c % 3 == 2 and groups[0].unique_keys is None:
         fields = msgspec.structs.astuple(groups[0])
@@ -116,7 +116,7 @@ def _submit(state: State, m: Move) -> c.Command:
 
 
 def _submit_linked(state: State, m: Move) -> c.Command:
-    """Jobs that wait for live ones, for dead ones, or for some that nobody knows any more."""
+    """Submits jobs that depend on live jobs, dead letters or unknown jobs."""
     known = [*state.tables.jobs, *state.tables.dead]
     waits_for = tuple(
         Dependency(pick(known, m.a + n), ("", "", "", "completed", "failed")[m.b % 5], "it broke")
@@ -164,7 +164,7 @@ def _assign(state: State, m: Move) -> c.Command:
 
 
 def _attempts(state: State, m: Move) -> tuple[int, list[int], list[int]]:
-    """Who speaks, about which jobs, as which attempts; 0 speaks for everybody."""
+    """Picks a reporting worker, job ids and attempt numbers. Worker 0 stands for any worker."""
     running = _running(state)
     ids = [pick(running, m.b + n) for n in range(1 + m.c % 2)]
     attempts = []
@@ -183,7 +183,7 @@ def _complete(state: State, m: Move) -> c.Command:
 
 
 def _shares(ids: Sequence[int], choice: int) -> list[int]:
-    """How many of them are the first of two workers', and how many the other's."""
+    """Splits the ids between two workers, and returns the two counts."""
     first = choice % (len(ids) + 1)
     return [first, len(ids) - first]
 
@@ -195,7 +195,7 @@ def _assign_many(state: State, m: Move) -> c.Command:
 
 
 def _complete_many(state: State, m: Move) -> c.Command:
-    """Mostly each by the worker that holds it."""
+    """Completes several jobs, usually each in the name of the worker that runs it."""
     _, ids, attempts = _attempts(state, m)
     held = [state.tables.jobs.get(job_id) for job_id in ids]
     workers = [job.worker_id if job is not None and m.a else m.b for job in held]
@@ -221,7 +221,7 @@ def _outage(state: State, m: Move) -> c.Command:
 
 
 def _breaker(state: State, m: Move) -> c.Command:
-    """Rules for breakers, and hands that open and close them."""
+    """Configures a circuit breaker, or opens or closes one manually."""
     kind, name = (("task", NAMES[m.b % 2]), ("key", "customer"))[m.a % 2]
     if m.c % 3:
         return c.SetLimit(kind, name, "", breaker=(0, 1, 2, 2)[m.d % 4], probe_ms=m.d * 50)  # type: ignore[arg-type]
@@ -280,8 +280,7 @@ def _remove(state: State, m: Move) -> c.Command:
 
 
 def pass_time(state: State, m: Move) -> c.Command | None:
-    """Sometimes the cluster learns of its last node that it is upgraded, or a leader begins a life
-    that has begun."""
+    """Usually returns nothing, but sometimes raises the feature level or begins an incarnation."""
     if m.a == NUMBER_MAX - 1:
         fenced = BeginFencedLife if m.d % 4 else BeginGeneration
         return c.BeginLife(m.b, m.c) if m.d % 2 else fenced(m.b, m.c, m.d, m.b)
@@ -291,7 +290,7 @@ def pass_time(state: State, m: Move) -> c.Command | None:
 
 
 def _set_time_back(state: State, m: Move) -> c.Command | None:
-    """Now and then, or nothing would ever get old."""
+    """Sets the time back only rarely, because otherwise nothing would ever expire."""
     if m.a < NUMBER_MAX - 2:
         return None
     back_ms = (1, 50, 900, 5_000, 69_000, 86_400_000, state.now_ms)[m.b % 7]
@@ -299,14 +298,14 @@ def _set_time_back(state: State, m: Move) -> c.Command | None:
 
 
 def _control(state: State, m: Move) -> c.Command:
-    """Mostly they go on, or little would happen."""
+    """Pauses or resumes a queue or task. It mostly resumes, so that jobs keep running."""
     kind, names = (("queue", QUEUES), ("task", NAMES))[m.a % 2]
     jobs_max = (None, 0, 7)[m.d % 3] if kind == "queue" else None
     return c.SetControl(kind, names[m.b % 2], (True, False, False, None)[m.c % 4], None, jobs_max)
 
 
 def _access(state: State, m: Move) -> c.Command:
-    """A few keys, of which the first is mostly there."""
+    """Generates a command of access control, on one of four API keys or on a tenant."""
     key_id = f"k{m.a % 4}"
     digest = bytes([m.b]) * 32
     role: Role = ("admin", "worker", "viewer")[m.c % 3]
@@ -401,7 +400,7 @@ def _limit(state: State, m: Move) -> c.Command:
 
 
 def _key_jobs(m: Move) -> c.Command:
-    """Jobs of two customers and of nobody take turns."""
+    """Gives the submitted jobs the limit keys of two customers, or no key, in turn."""
     if m.d % 4 == 3:
         values = [[CUSTOMERS[(m.b + n) % 2] for n in range(m.c)]] * 2
         return KeyColumns(("customer", "payer")[: 1 + m.a % 2], values[: 1 + m.a % 2])
@@ -418,7 +417,7 @@ def _note_jobs(m: Move) -> c.Command:
 
 
 def _signed(state: State, m: Move) -> c.Command | None:
-    """Somebody does what is done without a name elsewhere; a few things are not for people."""
+    """Wraps a command in an audited `Signed` envelope. Some of these commands may not be signed."""
     if m.d == 0:
         return trail.NoteAct("ann", "hand over", f"n{m.a}")
     makers = (_control, _cancel, _retry, _purge, _drain, _access, *SCHEDULE_KINDS, _complete)
@@ -456,7 +455,7 @@ def _measure(state: State, m: Move) -> c.Command:
 
 
 def _alert(state: State, m: Move) -> c.Command:
-    """Two alerts, each with an incident that mostly goes on as it should."""
+    """Generates commands for two alerts, their channels and their incidents, mostly in order."""
     name, subject = "ab"[m.a % 2], "xy"[m.b % 2]
     if m.c > 3:
         row = state.tables.incidents.find(name, subject)
@@ -522,12 +521,12 @@ STEPS_MS = (0, 0, 0, 1, 7, 100, 499, 1_000, 5_500, -50, 70_000, 86_400_000)
 
 
 def now_after(state: State, choice: int) -> int:
-    """The next leader clock: mostly the same, sometimes far ahead or behind."""
+    """Returns the leader's next time: often unchanged, and sometimes far ahead or behind."""
     return max(max(state.now_ms, BASE_MS) + STEPS_MS[choice], 0)
 
 
 def _commands_of(state: State, m: Move) -> Iterator[c.Command]:
-    """What a move is read as; every other submission is followed by an assignment of its jobs."""
+    """Yields a move's command, and sometimes the keys, notes or assignment that follow it."""
     command = KINDS[m.kind % len(KINDS)](state, m)
     if command is not None:
         yield command
@@ -546,7 +545,7 @@ def _commands_of(state: State, m: Move) -> Iterator[c.Command]:
 
 
 def batch_of(state: State, step: int, moves: Sequence[Move]) -> c.Batch:
-    """One batch; all its moves are read against the state before it."""
+    """Builds one batch. All its moves are interpreted against the state before the batch."""
     return c.Batch(
         1 + step % 2 if step > 9 else 1,
         now_after(state, step),
@@ -556,7 +555,7 @@ def batch_of(state: State, step: int, moves: Sequence[Move]) -> c.Batch:
 
 
 def apart(commands: Sequence[c.Command]) -> Iterator[list[c.Command]]:
-    """One by one, but for keys and notes: they belong to the submission before them."""
+    """Yields the commands one by one, but keeps keys and notes with their submission."""
     waiting: list[c.Command] = []
     for command in commands:
         if waiting and not isinstance(command, KeyCommand | NoteJobs):

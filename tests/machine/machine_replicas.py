@@ -1,4 +1,4 @@
-"""Replicas that must agree: one lives on, one replays the log, one goes on from snapshots."""
+"""Builds replicas that must agree: a live one, one from the log and one from snapshots."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def dump(state: State) -> bytes:
 
 
 def written(finished: Sequence[Finished]) -> list[FinishedJob]:
-    """What the history makes of jobs that ended."""
+    """Returns the rows that the history would store for these finished jobs."""
     ended = FinishedBatch.of([(1, finished)])
     if not len(ended):
         return []
@@ -38,7 +38,7 @@ def written(finished: Sequence[Finished]) -> list[FinishedJob]:
 
 
 def facts(effects: Effects) -> tuple[Any, ...]:
-    """Effects with the rows' contents instead of the rows."""
+    """Returns the effects in comparable form, with the rows' values instead of the rows."""
 
     def ids(jobs: Sequence[Any]) -> list[tuple[int, int, int]]:
         return [(job.id, job.attempt, job.run_at_ms) for job in jobs]
@@ -71,7 +71,7 @@ def book(state: State, encoded: bytes) -> tuple[list[Result], Effects]:
 
 
 def live(script: Script) -> tuple[State, list[bytes]]:
-    """Play a script, checking the invariants after every batch; the state and its log."""
+    """Runs a script and checks the invariants after every batch. Returns the state and its log."""
     state, log = State(), []
     for step, moves in script:
         encoded = encode_batch(batch_of(state, step, moves))
@@ -89,7 +89,7 @@ def replay(log: Sequence[bytes]) -> State:
 
 
 def goes_on_from_snapshots(log: Sequence[bytes], restart_at: set[int]) -> State:
-    """Two replicas side by side, one of them restored now and then; they agree on everything."""
+    """Applies the log to two replicas that must agree, and restores one at `restart_at`."""
     state, twin = State(), State()
     for position, encoded in enumerate(log):
         if position in restart_at:
@@ -106,6 +106,6 @@ def goes_on_from_snapshots(log: Sequence[bytes], restart_at: set[int]) -> State:
 
 
 def garbled(batch: bytes, at: int, value: int) -> bytes:
-    """One byte changed."""
+    """Returns the batch with one byte replaced."""
     at %= len(batch)
     return batch[:at] + bytes([value]) + batch[at + 1 :]

@@ -40,7 +40,7 @@ def _schedule_id(state: State, choice: int) -> str:
 
 
 def _put(state: State, m: Move) -> c.Command:
-    """As the first release did."""
+    """Generates the command in the form that the first release wrote."""
     name = ("", "", "nightly", "s1")[m.a % 4]
     bounds = (0, 300)[m.b % 2], (0, 900)[m.c % 2]
     return c.PutSchedule(
@@ -91,7 +91,7 @@ def _pause(state: State, m: Move) -> c.Command:
 
 
 def _expected(state: State, schedule_id: str, choice: int) -> int:
-    """Mostly any version, else the right one or a wrong one."""
+    """Picks an expected version: 0 (any), the current one or a wrong one."""
     row = state.tables.schedules.get(schedule_id)
     return (0, 0, row.version if row is not None else 1, 9)[choice % 4]
 
@@ -110,7 +110,7 @@ def _resume(state: State, m: Move) -> c.Command:
 
 
 def _fire(state: State, m: Move) -> c.Command:
-    """As the first release did."""
+    """Generates the command in the form that the first release wrote."""
     schedule_id = _schedule_id(state, m.a)
     row = state.tables.schedules.get(schedule_id)
     expected = row.next_fire_ms if row is not None and m.b < 9 else m.b
@@ -123,7 +123,7 @@ def _due(state: State, choice: int) -> ScheduleRow | None:
 
 
 def _fire_plan(state: State, m: Move) -> c.Command:
-    """Some late ones, perhaps some on time, and the next one a little later."""
+    """Fires a schedule with some late and some punctual occurrences, and plans the next one."""
     row = _due(state, m.a)
     if row is None:
         return c.FireSchedule("nobody", 1, 2)
@@ -193,7 +193,7 @@ def _delete(state: State, m: Move) -> c.Command:
 
 
 def _complete_run(state: State, m: Move) -> c.Command:
-    """Runs of schedules end, or nothing that waits would ever start."""
+    """Ends a run of a schedule. Otherwise buffered runs would never start."""
     runs = [i for ids in state.tables.runs.values() for i in ids]
     job = state.tables.jobs.get(pick(runs, m.a))
     if job is None or job.state != 10:
@@ -205,7 +205,7 @@ def _complete_run(state: State, m: Move) -> c.Command:
 
 
 def _releases(state: State, m: Move) -> c.Command:
-    """Also submits work as a job of a scheduled run does."""
+    """Submits work with a logical time, as a scheduled run does, or sets the tzdata release."""
     if state.level >= LEVEL_12 and m.b % 3:
         logical = LogicalTime(2 + m.c, 1, "UTC", "nightly")
         if m.b % 3 == 1:

@@ -182,7 +182,7 @@ def calendars(story: Story, args: Args) -> str:
 
 @verb
 def plan(story: Story, args: Args) -> str:
-    """What is known of a schedule."""
+    """Shows a schedule's next and last run and its counters."""
     row = views.schedule(story.state, args.words[0])
     if row is None:
         return "gone"
@@ -196,7 +196,7 @@ def plan(story: Story, args: Args) -> str:
 
 @verb
 def state_of(story: Story, args: Args) -> str:
-    """What runs, what waits, how the last runs ended."""
+    """Shows a schedule's running and waiting runs, and the outcomes of its latest runs."""
     row = views.schedule(story.state, args.words[0])
     if row is None:
         return "gone"

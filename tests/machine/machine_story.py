@@ -1,8 +1,8 @@
-"""Scenarios as text, after the interaction tests of etcd's raft.
+"""Runs scenarios that are written as text, in the style of the interaction tests of etcd's raft.
 
-A scenario is a list of steps `verb args`, `----`, what the machine answers. Each verb is one small
-function in `verbs`; its answer is compared, or written by `pytest --rewrite`. After every step the
-invariants are checked, and the state must survive a snapshot unchanged.
+A scenario is a list of steps, each with `verb args`, `----` and the expected output. A verb is a
+small function marked `@verb`. Its output is compared, or written by `pytest --rewrite`. After every
+step the invariants are checked, and the state must survive a snapshot unchanged.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ TOLD_BY_COMMANDS = {"paused", "resumed", "changed", "deleted", "backfill_started
 
 @dataclass
 class Story:
-    """A machine and the clock of its leader. Times in scenarios are ms, from 1000 on."""
+    """A state machine and its leader's clock. Times in scenarios are in ms and start at 1000."""
 
     state: State = field(default_factory=State)
     now_ms: int = 1_000
     epoch: int = 1
 
     def tell(self, *commands: Command | Unreadable) -> str:
-        """One batch through the codec; what it answered and brought about."""
+        """Encodes, decodes and applies one batch. Returns its results and effects as text."""
         encoded = encode_batch(Batch(self.epoch, self.now_ms, list(commands)))  # type: ignore[arg-type]
         results, effects = apply(self.state, decode_batch(encoded))
         lines = [show_result(result) for result in results]

@@ -1,4 +1,4 @@
-"""Random moves of templates, and of the jobs that follow another version."""
+"""Generates random commands for templates, and for moving jobs to another template version."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from cluster.machine.templates import (
 
 
 def remake(state: State, m: Move) -> c.Command:
-    """As the roll-back of a template does: one that waits and a dead letter, as they are or as they
-    were, under another name and key. Or jobs are held before, and let go."""
+    """Rewrites a live job and a dead letter as a template's rollback does, sometimes with a stale
+    version. Or it holds or releases jobs, which a rollback does first."""
     if m.d % 3 == 2:
         held = [pick(list(state.tables.jobs), at) for at in (m.a, m.b)]
         job = state.tables.jobs.get(held[0])

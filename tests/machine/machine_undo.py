@@ -1,4 +1,4 @@
-"""A state in which something is done to many jobs, and taken back."""
+"""Helpers for tests that apply bulk actions to the state machine and undo them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cluster.machine.undo.log import BeginUndo, Undo
 
 
 def tell(state: State, *commands: c.Command, later_ms: int = 1) -> list[Any]:
-    """The results; the state is then as a member has it that starts from a snapshot."""
+    """Applies a batch and returns its results. Checks the invariants and a snapshot round trip."""
     batch = c.Batch(state.epoch or 1, state.now_ms + later_ms, [*commands], state.setbacks)
     results, _ = book(state, c.encode_batch(batch))
     invariants.check(state)
@@ -38,13 +38,13 @@ def opened(state: State) -> int:
 
 
 def undo_all(state: State, undo_id: int, *completed: int) -> dict[int, int]:
-    """By job: 0, or why not."""
+    """Undoes all pages. Returns each job's result: 0, or the code of its rejection."""
     codes: dict[int, int] = {}
     pages = state.tables.undo_log.restorable_pages(undo_id)
     warned = {
         i for page in pages if is_dry_run_reliable(pages) for i in predict_unrestorable(state, page)
     }
-    for _ in range(2):  # some wait for others
+    for _ in range(2):  # Some jobs can only be restored after others.
         pages = state.tables.undo_log.restorable_pages(undo_id)
         for page in pages:
             (result,) = tell(state, Undo(undo_id, page.number, [*completed]), later_ms=0)

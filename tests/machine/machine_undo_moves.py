@@ -1,4 +1,4 @@
-"""Random moves of what is done to many jobs, and taken back."""
+"""Generates random bulk actions and their undos."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cluster.machine.undo.log import BeginUndo, Undo
 
 
 def undoing(state: State, m: Move) -> c.Command:
-    """Mostly under the newest entry."""
+    """Generates a bulk action or an undo, usually for the newest entry of the undo log."""
     log = state.tables.undo_log
     known = [*log.entries]
     undo_id = known[-1 if m.d % 4 else 0] if known else m.d % 2

@@ -1,6 +1,6 @@
-"""What the integers of a random move are read as, against the state.
+"""Turns the integers of a random move into ids, specs and times that fit the state.
 
-An id is picked among those that exist; every sixth pick or so is nonsense on purpose.
+An id is picked among the existing ids. Some picks are invalid on purpose.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ NUMBER_MAX = 11  # every field of a move is 0..11
 
 
 def pick(ids: Sequence[int], choice: int) -> int:
-    """One of `ids`, or now and then something that cannot be."""
+    """Returns one of `ids`, or occasionally an invalid id."""
     if choice == NUMBER_MAX or not ids:
         return NONSENSE[choice % len(NONSENSE)]
     return ids[choice % len(ids)]

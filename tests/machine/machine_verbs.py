@@ -99,14 +99,14 @@ def submit_groups(story: Story, args: Args) -> str:
 
 @verb
 def time(story: Story, args: Args) -> str:
-    """`time 5000`: an empty batch at that moment."""
+    """`time 5000`: applies an empty batch at that time."""
     story.now_ms = int(args.words[0])
     return story.tell()
 
 
 @verb
 def clock(story: Story, args: Args) -> str:
-    """The leader's clock moves, nothing is told to the machine yet."""
+    """Sets the leader's clock without applying a batch."""
     story.now_ms = int(args.words[0])
     return "ok"
 
@@ -170,7 +170,7 @@ def assign(story: Story, args: Args) -> str:
 
 @verb
 def raise_level(story: Story, args: Args) -> str:
-    """To the highest."""
+    """Raises the feature level to the highest one."""
     return story.tell(c.RaiseLevel(HIGHEST_LEVEL))
 
 
@@ -185,7 +185,7 @@ def assign_many(story: Story, args: Args) -> str:
 
 @verb
 def submit_to(story: Story, args: Args) -> str:
-    """`submit_to w1:2 w2:1 name=mail n=3 at=5000`: in one batch, who shall get how many of them."""
+    """`submit_to w1:2 w2:1 name=mail n=3 at=5000`: submits and assigns jobs in one batch."""
     key, group = args.text("key"), _group(args, args.text("name", "mail"))
     takers = [word.split(":") for word in args.words]
     wanted = [c.AssignNew(_worker(worker), int(count)) for worker, count in takers]
@@ -200,7 +200,7 @@ def assign_new(story: Story, args: Args) -> str:
 
 @verb
 def complete(story: Story, args: Args) -> str:
-    """`complete 3#1 by=w1 output=5`; without `by` for whoever holds it."""
+    """`complete 3#1 by=w1 output=5`. Without `by`, the worker is not checked."""
     ids, attempts = _attempts(args)
     output = args.text("output")
     outputs: list[bytes | None] | None = [output.encode()] * len(ids) if output else None
@@ -209,7 +209,7 @@ def complete(story: Story, args: Args) -> str:
 
 @verb
 def complete_many(story: Story, args: Args) -> str:
-    """`complete_many w1:3#1,4#1 w2:5#2 output=5`: each says so of its own, in one command."""
+    """`complete_many w1:3#1,4#1 w2:5#2 output=5`: the reports of several workers in one command."""
     shares = [word.split(":") for word in args.words]
     held = [[pair.split("#") for pair in pairs.split(",") if pair] for _, pairs in shares]
     ids, attempts = ([int(pair[n]) for share in held for pair in share] for n in (0, 1))
@@ -221,7 +221,7 @@ def complete_many(story: Story, args: Args) -> str:
 
 @verb
 def fail(story: Story, args: Args) -> str:
-    """`fail 3#1 retry_at=9000`; 0: final."""
+    """`fail 3#1 retry_at=9000`. Without `retry_at`, the failure is final."""
     ids, attempts = _attempts(args)
     retry_at_ms, log, by = args.number("retry_at"), "x" * args.number("log"), args.text("by")
     failures = [
@@ -270,7 +270,7 @@ def die_and_replay(story: Story, args: Args) -> str:
 
 @verb
 def unreadable(story: Story, args: Args) -> str:
-    """A command that breaks the rules of the codec, between two that do not."""
+    """Applies a batch with an undecodable command between valid commands."""
     pause_one = c.PauseSchedule("nobody")
     return story.tell(pause_one, c.ReleaseJobs(0, [], []), _too_late(), pause_one)
 
@@ -281,15 +281,15 @@ def _too_late() -> c.Command:
 
 @verb
 def restart(story: Story, args: Args) -> str:
-    """The node goes on from a snapshot."""
+    """Replaces the state with one that is loaded from its snapshot."""
     story.state = snapshot.load(list(snapshot.dump(story.state)))
     return "ok"
 
 
 @verb
 def limit(story: Story, args: Args) -> str:
-    """`limit queue mail concurrency=2 rate=10/1000 burst=3`: so many in so many ms; 0: none.
-    `limit key customer c1 ...` for one value."""
+    """`limit queue mail concurrency=2 rate=10/1000 burst=3`: 10 starts in 1000 ms. 0 means no
+    limit. `limit key customer c1 ...` limits one value of a key."""
     count, _, period = args.text("rate").partition("/")
     burst, rate = args.number("burst"), None
     if count:
@@ -327,7 +327,7 @@ def breakers(story: Story, args: Args) -> str:
 
 @verb
 def used(story: Story, args: Args) -> str:
-    """`used 3#1 api=100`: what it has cost."""
+    """`used 3#1 api=100`: reports the attempt's real cost for a limit key."""
     (job_id,), (attempt,) = _attempts(args)
     ((key, cost),) = args.options.items()
     args.options.clear()
@@ -336,7 +336,7 @@ def used(story: Story, args: Args) -> str:
 
 @verb
 def outage(story: Story, args: Args) -> str:
-    """`outage 3#1 retry_at=9000`: what the job calls is down."""
+    """`outage 3#1 retry_at=9000`: the attempt fails because a service that it calls is down."""
     ids, attempts = _attempts(args)
     retry_at_ms = args.number("retry_at")
     failures = [
@@ -348,7 +348,7 @@ def outage(story: Story, args: Args) -> str:
 
 @verb
 def owed(story: Story, args: Args) -> str:
-    """From when on nothing is owed for the starts of what is limited."""
+    """Shows for each rate limit the time at which its past starts no longer count against it."""
     rows = story.state.tables.starts.rows()
     return "\n".join(f"{r.kind} {r.name} {r.free_ms}.{r.rest_ns:06d}" for r in rows) or "none"
 
@@ -390,7 +390,7 @@ def attempts(story: Story, args: Args) -> str:
 
 @verb
 def memory(story: Story, args: Args) -> str:
-    """How much the state holds of everything."""
+    """Shows the sizes of the state's tables."""
     t = story.state.tables
     return (
         f"jobs={len(t.jobs)} dead={len(t.dead)} specs={len(t.specs)} queues={len(t.queues)} "
@@ -406,7 +406,7 @@ def counts(story: Story, args: Args) -> str:
 
 @verb
 def submit_for(story: Story, args: Args) -> str:
-    """`submit_for customer=c1,c2,,c1 name=mail`: a job for each, the third for nobody."""
+    """`submit_for customer=c1,c2,,c1 name=mail`: one job per value. The third job has no key."""
     spec = JobSpec(args.text("name", "mail"), args.text("queue", "default"))
     ((key, values),) = args.options.items()
     args.options.clear()

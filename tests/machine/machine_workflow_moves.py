@@ -1,4 +1,4 @@
-"""Random workflows, read from the integers of a move as everything else is."""
+"""Generates random commands for workflows and events. See `machine_moves`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ NOTES = b'{"description":"b"}'
 
 
 def workflow(state: State, m: Move) -> c.Command:
-    """Three steps or four, wired at random; now and then one is cancelled or tried again."""
+    """Submits a random workflow of three to six steps, or operates on an existing workflow."""
     known = list(state.tables.workflows.by_id)
     if m.a > 6 and m.d % 3 == 0 and state.level >= LEVEL_12:
         step, ids = "abcdef"[m.c % 6], (pick(known, m.b), pick(known, m.a))

@@ -26,10 +26,10 @@ EDGES = {"": "success", "!": "failure", "?": "ended"}
 
 
 def plan_of(word: str, names: list[str]) -> StepPlan:
-    """`pay`, `ship<pay`, `alert<pay!`, `report<pay?,ship?`, `any<a,b|1`, `each*find`,
-    `each*[1,2]`, `ship<pay~unship`: what it waits for, on which end, join, items, undo. `paid@pay`,
-    `paid@pay:5000`, `later@:5000`: an event, its timeout, a time. `mail+<sms!` is told nothing, and
-    `paid@pay-` uses the event up."""
+    """Parses a step. `ship<pay` runs after `pay` succeeds, `<pay!` after it fails, and `<pay?`
+    after any end. `any<a,b|1` sets the join, `each*find` and `each*[1,2]` the items, and `~unship`
+    the undo. `paid@pay` waits for an event, `paid@pay:5000` with a timeout, and `paid@pay-`
+    consumes the event. `later@:5000` only waits. `mail+<sms!` receives no inputs."""
     word, _, event = word.partition("@")
     word, _, undo = word.partition("~")
     word, _, join = word.partition("|")
@@ -101,7 +101,7 @@ def resume_workflow(story: Story, args: Args) -> str:
 
 @verb
 def forget_workflows(story: Story, args: Args) -> str:
-    """As if ten thousand others had ended since."""
+    """Forgets all ended workflows, as if ten thousand others had ended since."""
     table = story.state.tables.workflows
     for row in [row for row in table.rows() if row.state != lifecycle.RUNNING]:
         table.forget(row)
@@ -116,7 +116,7 @@ def retry_workflow(story: Story, args: Args) -> str:
 
 @verb
 def lock(story: Story, args: Args) -> str:
-    """`lock db ann ttl=5000 wait=9000`; `wait` is a moment."""
+    """`lock db ann ttl=5000 wait=9000`, where `wait` is a timestamp."""
     name, owner = args.words
     return story.tell(AcquireLock(name, owner, args.number("ttl", 5_000), args.number("wait")))
 
@@ -142,7 +142,7 @@ def resize(story: Story, args: Args) -> str:
 
 @verb
 def complete_next(story: Story, args: Args) -> str:
-    """`complete_next 3#1 w1:2`: and give the worker up to two of the jobs that follow."""
+    """`complete_next 3#1 w1:2`: completes the job, and assigns up to two follow-up jobs to w1."""
     (done, taker) = args.words
     job_id, attempt = map(int, done.split("#"))
     worker_id, count = map(int, taker.removeprefix("w").split(":"))
@@ -151,13 +151,13 @@ def complete_next(story: Story, args: Args) -> str:
 
 @verb
 def offers(story: Story, args: Args) -> str:
-    """A worker for tasks of these names."""
+    """Registers a worker for the named tasks."""
     return story.tell(RegisterWorker(WorkerSpec("host", 9, ("*",), tuple(args.words))))
 
 
 @verb
 def flow(story: Story, args: Args) -> str:
-    """What has become of a workflow."""
+    """Shows the state of a workflow and of its steps."""
     row = story.state.tables.workflows.by_id[int(args.words[0])]
     lines = [lifecycle.NAMES[row.state]]
     for plan, step in zip(row.plans, row.steps, strict=True):

@@ -1,4 +1,4 @@
-"""Runs in a release that has one resource type more, see `test_new_resource_type`."""
+"""The checks that `test_new_resource_type` runs in a copy of the code with the added type."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def main() -> None:
         assert told(each, DeleteSnippet("b"), DeleteSnippet("b")) == [DONE, Rejected.UNKNOWN]
         assert told(each, PutSnippet(Snippet("b", ""))) == [DONE]
         row = each.tables[Snippets].find("b")
-        assert row is not None and row.version == 3  # no deleted one had it
+        assert row is not None and row.version == 3  # The version of a deleted row is not reused.
     assert twin.digest == state.digest
 
     problem = refusal(Rejected.UNKNOWN, about=DeleteSnippet("b"))
@@ -94,7 +94,7 @@ def main() -> None:
     assert closed.row.text.startswith("qbox-t:red:")
     assert sealer.command(PutSnippet(Snippet("b", "hi"))) == PutSnippet(Snippet("b", "hi"))
 
-    old = State()  # this release and one that does not know snippets are to say the same
+    old = State()  # Its digest must match that of a release without snippets.
     told(old, c.RaiseLevel(LEVEL_9))
     for _ in range(200):
         told(old)

@@ -1,4 +1,4 @@
-"""Keys: there is always one that can make others, and a replica holds nothing but hashes."""
+"""Tests API keys and tenants in the state machine, which always keeps a permanent admin key."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def opened(level: int = LEVEL_6) -> State:
     return state
 
 
-def test_access_is_opened_once_and_by_a_key_that_lasts() -> None:
+def test_access_control_is_enabled_once_and_with_a_permanent_admin_key() -> None:
     state = State()
     tell(state, c.RaiseLevel(LEVEL_6))
     assert tell(state, api_keys.AddKey(key("k1"))) == [Rejected.UNKNOWN_KEY]
@@ -60,7 +60,7 @@ def test_access_is_opened_once_and_by_a_key_that_lasts() -> None:
     assert len(state.tables.keys) == 1
 
 
-def test_the_last_key_that_can_make_others_stays() -> None:
+def test_the_last_permanent_admin_key_cannot_be_revoked() -> None:
     state = opened()
     tell(state, api_keys.AddKey(key("k2", "admin", expires_ms=1 << 50)), api_keys.AddKey(key("k3")))
     assert tell(
@@ -72,7 +72,7 @@ def test_the_last_key_that_can_make_others_stays() -> None:
     ]
 
 
-def test_a_rotated_key_keeps_its_rights_and_the_secret_before_for_a_while() -> None:
+def test_a_rotated_key_keeps_its_role_and_briefly_its_old_secret() -> None:
     state = opened()
     before = state.tables.keys.find("k1")
     tell(state, api_keys.RotateKey("k1", b"n" * 32, 5_000))
@@ -111,7 +111,7 @@ def test_a_further_session_ends_the_oldest_only_at_the_limit(level: int, kept: i
     assert [each for each in ids if state.tables.keys.find(each)] == ids[-kept:]
 
 
-def test_when_time_is_set_back_the_grace_is_as_long_as_it_was() -> None:
+def test_setting_time_back_keeps_the_length_of_the_grace_period() -> None:
     state = State()
     tell(state, c.RaiseLevel(LEVEL_6))
     right_ms = state.now_ms
@@ -155,7 +155,7 @@ def test_a_tenant_that_is_deleted_leaves_nothing_of_its_name() -> None:
 
 
 def everything(state: State) -> bytes:
-    """Rows of all tables but the trail of what was."""
+    """Encodes the rows of all tables except the audit trail."""
     tables = state.tables
     return msgspec.json.encode(
         [
@@ -166,7 +166,7 @@ def everything(state: State) -> bytes:
     )
 
 
-def test_ended_workflows_go_with_their_tenant() -> None:
+def test_ended_workflows_are_deleted_with_their_tenant() -> None:
     state = opened(HIGHEST_LEVEL)
     for queue in ("red.x", "redder.x", "red.x"):
         tell(state, SubmitWorkflow("flow", (StepPlan("a", JobSpec("t", queue), (b"1",)),)))

@@ -1,4 +1,4 @@
-"""Jobs that are cancelled together, or come back together, end up as if each had been by itself."""
+"""Tests that the bulk fast paths for cancelling and restoring jobs match the plain path."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _submitted() -> tuple[State, list[int]]:
 
 
 def _history(job_ids: list[int], later_ms: int) -> list[Any]:
-    """States after a cancellation, after that was undone, and after all is due."""
+    """Returns the results and states after a cancellation, after its undo, and once all is due."""
     state, _ = _submitted()
     undo_id = opened(state)
     results = tell(state, c.CancelJobs(job_ids, "purged", undo_id))
@@ -59,12 +59,12 @@ def _history(job_ids: list[int], later_ms: int) -> list[Any]:
 
 @pytest.mark.parametrize("later_ms", [1, LATER_MS // 2, 2 * LATER_MS])
 @pytest.mark.parametrize("with_running", [False, True])
-def test_many_at_a_time_are_as_one_by_one(
+def test_bulk_cancel_and_undo_match_the_plain_path(
     monkeypatch: pytest.MonkeyPatch, later_ms: int, with_running: bool
 ) -> None:
     _, ids = _submitted()
     wanted = [job_id for job_id in ids if with_running or job_id not in (2, 3)]
-    monkeypatch.setattr(bulk_fast_paths.restore, "attempt", lambda *_: None)  # other bytes
+    monkeypatch.setattr(bulk_fast_paths.restore, "attempt", lambda *_: None)  # dumps would differ
     together = _history(wanted, later_ms)
     _one_by_one(monkeypatch)
     assert together == _history(wanted, later_ms)
@@ -78,8 +78,8 @@ def _one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Story:
-    """Batches are submitted, begun, cancelled and brought back, by seed. `seen` is all that anybody
-    could have learnt, whether jobs lie in rows or in blocks."""
+    """Submits, assigns, cancels and restores jobs at random. `seen` collects everything observable,
+    which must not depend on whether jobs are stored in rows or in blocks."""
 
     def __init__(self, seed: int) -> None:
         self.state, self.seen, self.without_rows = begun(), list[Any](), 0
@@ -129,7 +129,7 @@ class Story:
 
     def _cancel(self) -> None:
         ids = self._some(sorted(self.state.tables.jobs))
-        if self._random.random() < 0.8:  # as mostly: whole batches, or parts of them
+        if self._random.random() < 0.8:  # the usual case: whole batches, or parts of them
             batches = self._random.sample(self._batches, self._random.choice((1, 1, 2)))
             ids = sorted(chain(*batches))[self._random.choice((0, 0, 4)) :]
         ids = self._random.choice((ids, ids[::-1], ids[::-1], ids[20:] + ids[:20], ids + ids[:9]))
@@ -152,8 +152,8 @@ class Story:
         self._tell(later_ms=LATER_MS // 2)
 
 
-def test_jobs_without_rows_are_as_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So releases that make rows agree with this one."""
+def test_random_bulk_actions_match_the_plain_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Releases that store these jobs as rows must agree with this one."""
     stories = [Story(seed) for seed in range(SEEDS)]
     assert sum(story.without_rows for story in stories) > SEEDS
     _one_by_one(monkeypatch)
@@ -161,7 +161,7 @@ def test_jobs_without_rows_are_as_one_by_one(monkeypatch: pytest.MonkeyPatch) ->
         assert story.seen == Story(seed).seen, f"seed {seed}"
 
 
-def test_a_purged_batch_comes_back_as_small_as_it_was() -> None:
+def test_an_undone_purge_restores_the_jobs_into_blocks() -> None:
     state = begun()
     tell(state, c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b"%d" % n for n in range(3_000)])]))
     undo_id = opened(state)
@@ -178,7 +178,7 @@ def test_a_job_that_is_named_twice_is_cancelled_once() -> None:
 
 
 @pytest.mark.parametrize("only_pending", [False, True])
-def test_jobs_that_have_begun_go_on_where_only_pending_ones_are_meant(only_pending: bool) -> None:
+def test_cancelling_with_only_pending_leaves_running_jobs_alone(only_pending: bool) -> None:
     state, ids = _submitted()
     undo_id = opened(state)
     (result,) = tell(state, c.CancelJobs(ids, "purged", undo_id, only_pending))
@@ -190,8 +190,8 @@ def test_jobs_that_have_begun_go_on_where_only_pending_ones_are_meant(only_pendi
 
 
 @pytest.mark.parametrize("count", [1, 40])
-def test_jobs_that_come_back_are_due_since_when_they_were(count: int) -> None:
-    """Also at a leader that reads its queues from the state."""
+def test_restored_jobs_keep_their_due_time(count: int) -> None:
+    """A leader that rebuilds its ready queues from the state then sees the same due time."""
     state, ids = _submitted()
     undo_id = opened(state)
     before = {state.tables.jobs.get(job_id).run_at_ms for job_id in ids[4 : 4 + count]}

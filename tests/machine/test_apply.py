@@ -1,4 +1,4 @@
-"""`apply` is total, and its edges: bugs, lack of memory, leaks, rows that outlive their job."""
+"""Tests that `apply` is total, and its edge cases: bugs, lack of memory, leaks and stale rows."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def raising(error: type[BaseException]) -> reducer_registry.Reducer:
     return reducer
 
 
-def test_a_bug_is_counted_and_hurts_no_neighbour(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bug_is_counted_and_spares_other_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Strictness, "raise_bugs", False)
     monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, raising(KeyError))
     state = State()
@@ -64,15 +64,15 @@ def raising_fire(*_: object) -> None:
 
 
 @pytest.mark.parametrize("strict", [False, True])
-def test_lack_of_memory_is_no_answer(monkeypatch: pytest.MonkeyPatch, strict: bool) -> None:
-    """The other replicas have enough, so going on would make this one differ."""
+def test_a_memory_error_is_always_raised(monkeypatch: pytest.MonkeyPatch, strict: bool) -> None:
+    """The other replicas may have enough memory, so continuing would make this one diverge."""
     monkeypatch.setattr(Strictness, "raise_bugs", strict)
     monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, raising(MemoryError))
     with pytest.raises(MemoryError):
         apply(State(), c.Batch(1, 1_000, [c.TriggerSchedule("s1")]))
 
 
-def test_a_row_that_left_the_ready_queue_never_comes_back_to_life() -> None:
+def test_a_row_that_left_the_ready_queue_never_becomes_ready_again() -> None:
     """A ready queue may hold a stale row for long; a job in it twice would be assigned twice."""
     state = State()
     _, effects = tell(state, WORKER, submit(3))
@@ -93,7 +93,7 @@ def test_a_row_that_left_the_ready_queue_never_comes_back_to_life() -> None:
             assert state.tables.jobs[1].failures == 3
 
 
-def test_a_dead_row_stays_as_it_died() -> None:
+def test_the_finished_row_of_a_dead_letter_is_unchanged_by_a_retry() -> None:
     state = State()
     tell(state, WORKER, submit())
     failure = c.JobFailure(1, 1, "E", "m", 0, "log")
@@ -110,7 +110,7 @@ def test_a_dead_row_stays_as_it_died() -> None:
     assert [a.outcome for a in row.extra.attempts] == ["failed"]
 
 
-def test_names_made_up_per_job_do_not_pile_up() -> None:
+def test_unique_task_and_queue_names_do_not_leak_memory() -> None:
     state = State()
     names = QUEUES_IDLE_MAX + 500
     for n in range(names):
@@ -127,7 +127,7 @@ def test_names_made_up_per_job_do_not_pile_up() -> None:
 
 
 def test_the_queue_that_is_idle_for_longest_is_forgotten_first() -> None:
-    """Also by a replica that was restored in between, and whatever their order was before."""
+    """A replica that was restored in between agrees, despite queues from before the upgrade."""
     state = State()
     for n in range(3):
         tell_quietly(state, submit(spec=JobSpec("task", f"early{n}")), c.CancelJobs([n + 1]))
@@ -152,7 +152,7 @@ def tell_quietly(state: State, *commands: c.Command) -> None:
     apply(state, c.Batch(1, 1_000, list(commands)))
 
 
-def test_a_storm_of_everything_leaves_nothing_behind() -> None:
+def test_jobs_that_use_many_features_leave_nothing_in_the_state() -> None:
     state = State()
     tell(state, WORKER)
     group = c.JobGroup(MAIL, [b"{}"] * 50, 2_000, 90_000, 95_000, [f"k{n}" for n in range(50)])
@@ -168,7 +168,7 @@ def test_a_storm_of_everything_leaves_nothing_behind() -> None:
     assert not (tables.jobs or tables.specs or tables.requests or tables.uniques or tables.workers)
 
 
-def test_the_largest_numbers_are_booked_and_dumped() -> None:
+def test_the_largest_numbers_are_applied_and_dumped() -> None:
     big = TIME_MS_MAX
     spec = JobSpec("mail", timeout_ms=big)
     state = State()

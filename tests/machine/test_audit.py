@@ -1,4 +1,4 @@
-"""The audit trail: who changed what, chained, and the same on every node."""
+"""Tests the audit trail: a hash chain of who changed what, which is the same on every node."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ def test_an_entry_says_what_was_before_and_after() -> None:
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("level", [LEVEL_10, LEVEL_11])
-def test_an_entry_shows_all_that_a_limit_says(said: dict[str, Any], level: int) -> None:
+def test_an_entry_shows_every_field_of_a_limit(said: dict[str, Any], level: int) -> None:
     state = raised()
     tell(state, c.RaiseLevel(level), c.SetLimit("key", "customer", concurrency=5))
     tell(state, by_ann(c.SetLimit("key", "customer", **said)))
     assert (newest(state).before != newest(state).after) == (level >= LEVEL_11)
 
 
-def test_a_schedule_is_named_by_the_id_that_it_got_and_keeps_its_payload() -> None:
+def test_a_schedules_entry_has_its_generated_id_and_omits_its_payload() -> None:
     state = raised()
     tell(state, by_ann(c.PutSchedule("", JobSpec("mail"), b'"secret"', "* * * * *", 0, 99_000)))
     entry = newest(state)
@@ -76,7 +76,7 @@ def test_a_schedule_is_named_by_the_id_that_it_got_and_keeps_its_payload() -> No
     assert b"secret" not in entry.after
 
 
-def test_what_was_refused_or_is_not_for_people_leaves_no_entry() -> None:
+def test_rejected_and_unsignable_commands_leave_no_entry() -> None:
     state = raised()
     tell(state, c.SubmitJobs([c.JobGroup(JobSpec("t"), [b"1", b"2"])]))
     refused = [
@@ -113,7 +113,7 @@ def test_each_tenant_keeps_its_newest_entries_whatever_others_do(
         assert [e.target for e in each.tables.audit.rows()] == ["6", "7", "8"]
 
 
-def test_one_command_tells_of_all_jobs_of_its_request() -> None:
+def test_an_entry_records_how_many_jobs_the_whole_request_named() -> None:
     state = raised()
     tell(state, c.SubmitJobs([c.JobGroup(JobSpec("t"), [b"1", b"2"])]))
     cancel = msgspec.msgpack.encode(c.CancelJobs([1, 2]))
@@ -121,7 +121,7 @@ def test_one_command_tells_of_all_jobs_of_its_request() -> None:
     assert newest(state).after == b'{"asked":40000,"jobs":2}'
 
 
-def test_the_chain_goes_on_behind_what_left_and_shows_what_is_missing(
+def test_the_chain_continues_after_trimming_and_reveals_tampering(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(trail, "ENTRIES_MAX", 3)

@@ -1,4 +1,4 @@
-"""Blocks change what a pending job costs, and nothing else: a machine without them is the model."""
+"""Tests that a machine with blocks behaves exactly like one without them."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def submit(count: int, at_ms: int = 0, **bounds: int) -> c.SubmitJobs:
 
 
 def facts(state: State, effects: Effects) -> Any:
-    """What a batch brought about, without the order in which hints of one kind come."""
+    """Returns a batch's effects, sorted where their order does not matter."""
 
     def still_ready() -> Iterator[tuple[int, int, int]]:
         for job in ready_rows(effects):
@@ -70,7 +70,7 @@ def facts(state: State, effects: Effects) -> Any:
 
 
 def shown(state: State) -> Any:
-    """What anybody can see of the jobs."""
+    """Returns everything that the views show of the jobs."""
     pages = [
         views.jobs(state, JobFilter(status, queue), before_id, 7)
         for status in ("", "pending", "running")
@@ -93,7 +93,7 @@ def shown(state: State) -> Any:
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
 @given(script=scripts)
-def test_a_machine_without_blocks_says_and_shows_the_same(
+def test_a_machine_without_blocks_has_the_same_results_and_views(
     monkeypatch: pytest.MonkeyPatch, script: Script
 ) -> None:
     with_blocks, without, loaded = State(), State(), State()
@@ -135,7 +135,7 @@ def test_golden_logs_and_snapshots_lead_to_the_same_with_blocks(
 
 
 def block_entries(state: State) -> tuple[list[bytes], list[BlockEntry]]:
-    """A snapshot's records around its blocks, and the blocks."""
+    """Returns a snapshot's records, with b"" in place of the blocks, and the decoded blocks."""
     others, found = [], []
     for section, data in records(dump(state)):
         if section == "blocks":
@@ -144,7 +144,7 @@ def block_entries(state: State) -> tuple[list[bytes], list[BlockEntry]]:
     return others, found
 
 
-def test_a_long_submission_is_cut_and_what_is_large_stays_rows() -> None:
+def test_a_long_submission_is_split_into_blocks_and_large_jobs_get_rows() -> None:
     state = State()
     tell(state, submit(2_501))
     assert [block.live for block in state.tables.jobs.blocks.values()] == [1_000, 1_000, 501]
@@ -156,7 +156,7 @@ def test_a_long_submission_is_cut_and_what_is_large_stays_rows() -> None:
     assert list(state.tables.jobs.rows) == [3_102, 3_103, 3_104]
 
 
-def test_what_is_left_of_a_block_does_not_keep_the_rest_alive() -> None:
+def test_a_nearly_empty_block_frees_the_payloads_of_removed_jobs() -> None:
     state = State()
     tell(state, c.SubmitJobs([c.JobGroup(MAIL, [b"x" * 100] * 999 + [b"last"])]))
     tell(state, c.CancelJobs(list(range(1, 999))))
@@ -168,7 +168,7 @@ def test_what_is_left_of_a_block_does_not_keep_the_rest_alive() -> None:
     assert not state.tables.jobs.blocks
 
 
-def test_a_block_is_due_in_one_step_and_then_gives_its_jobs_away_one_by_one() -> None:
+def test_a_block_becomes_due_as_a_whole_and_its_jobs_can_be_assigned_singly() -> None:
     state = State()
     tell(state, WORKER, submit(1_000, at_ms=5_000), submit(1_000, at_ms=5_000))
     assert len(state.timers.wheel) == 2
@@ -204,7 +204,7 @@ def test_jobs_leave_a_block_in_one_run_also_when_the_newest_come_first(
     assert len(state.timers.wheel) == 2
 
 
-def test_a_job_that_nobody_changed_is_shown_without_a_row_of_its_own() -> None:
+def test_viewing_a_job_of_a_block_creates_no_row() -> None:
     state = State()
     tell(state, submit(3, expires_at_ms=9_000, deadline_ms=10_000))
     shown = views.job(state, 2)
@@ -214,7 +214,7 @@ def test_a_job_that_nobody_changed_is_shown_without_a_row_of_its_own() -> None:
     assert not list(state.tables.jobs.all_rows())
 
 
-def test_a_bound_of_a_block_ends_each_of_its_jobs() -> None:
+def test_a_blocks_expiry_and_deadline_apply_to_each_job() -> None:
     state = State()
     tell(state, WORKER, submit(4, expires_at_ms=9_000), submit(4, deadline_ms=9_000))
     tell(state, c.AssignJobs(1, [2, 6]))
@@ -233,7 +233,7 @@ def test_a_bound_of_a_block_ends_each_of_its_jobs() -> None:
         ("gone", b"\0\2\0"), ("gone", b"\0"), ("run_at_ms", 1 << 63),
     ],
 )  # fmt: skip
-def test_a_block_that_does_not_fit_together_is_refused(field: str, value: object) -> None:
+def test_an_inconsistent_block_in_a_snapshot_is_refused(field: str, value: object) -> None:
     state = State()
     tell(state, submit(3, at_ms=5_000))
     others, (entry,) = block_entries(state)

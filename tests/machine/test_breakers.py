@@ -1,4 +1,4 @@
-"""While a breaker is open one job at a time tries, whatever else happens."""
+"""Tests with random commands that an open circuit breaker allows one probe job at a time."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def belongs(state: State, row: Breaker, job: Job) -> bool:
 
 
 def check(state: State, started: list[Job], open_before: dict[Subject, Breaker]) -> int:
-    """Of those that were open all the time; how many jobs tried."""
+    """Checks the breakers that stayed open during a batch. Returns how many probes started."""
     table, tries = state.tables.breakers, 0
     for job_id in table.probes:
         job = state.tables.jobs.get(job_id)
@@ -53,7 +53,7 @@ def check(state: State, started: list[Job], open_before: dict[Subject, Breaker])
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_one_job_at_a_time_tries(part: int) -> None:
+def test_an_open_breaker_allows_one_probe_at_a_time(part: int) -> None:
     tries = 0
     for seed in range(part, SEEDS, 4):
         rng, state = random.Random(seed), State()
@@ -68,4 +68,4 @@ def test_one_job_at_a_time_tries(part: int) -> None:
                 still = [job for job in effects.jobs_assigned if job.state == lifecycle.RUNNING]
                 tries += check(state, still, before)
         invariants.check(state)
-    assert tries > SEEDS // 4  # or nothing was tried
+    assert tries > SEEDS // 4  # Otherwise the test has exercised too little.

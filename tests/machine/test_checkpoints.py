@@ -1,4 +1,4 @@
-"""Attempts that put their job off, and what they leave for the next one."""
+"""Tests postponed jobs, and the checkpoints that an attempt saves for the next one."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def tell(state: State, *commands: Any, after_ms: int = 1) -> list[Any]:
 
 @pytest.fixture
 def state() -> State:
-    """Jobs 1 and 2 run at worker 1; their retries are never used up by what is no failure."""
+    """Jobs 1 and 2 run on worker 1. They have no retries, so any counted failure is final."""
     state = State()
     tell(
         state,
@@ -53,7 +53,7 @@ def left(state: State, job_id: int = 1) -> bytes:
     return state.tables.checkpoints.find(job_id)
 
 
-def test_a_job_that_is_put_off_runs_later_and_has_not_failed(state: State) -> None:
+def test_a_postponed_job_runs_later_and_has_not_failed(state: State) -> None:
     run_at_ms = state.now_ms + LATER_MS
     later = [c.JobPostponement(1, 1, run_at_ms, "busy", "log"), c.JobPostponement(2, 7, run_at_ms)]
     assert tell(state, c.PostponeJobs(1, later)) == [Settled([2])]
@@ -68,7 +68,7 @@ def test_a_job_that_is_put_off_runs_later_and_has_not_failed(state: State) -> No
     assert (state.tables.jobs[1].attempt, state.tables.jobs[1].state) == (2, lifecycle.RUNNING)
 
 
-def test_it_is_not_put_off_beyond_its_deadline() -> None:
+def test_a_job_is_not_postponed_beyond_its_deadline() -> None:
     state = State()
     group = c.JobGroup(JobSpec("work"), [b"1"], deadline_ms=2_000)
     tell(
@@ -92,7 +92,7 @@ def test_the_latest_checkpoint_of_the_running_attempt_wins(state: State) -> None
     assert len(state.tables.checkpoints) == 0
 
 
-def test_it_outlives_attempts_and_goes_with_the_job(state: State) -> None:
+def test_a_checkpoint_outlives_attempts_and_is_deleted_with_its_job(state: State) -> None:
     save(state, b"1")
     save(state, b"2", job_id=2)
     tell(state, c.ReleaseJobs(1, [1], [1]), c.AssignJobs(1, [1]))
@@ -101,18 +101,18 @@ def test_it_outlives_attempts_and_goes_with_the_job(state: State) -> None:
     assert len(state.tables.checkpoints) == 0
 
 
-def test_a_dead_letter_keeps_it_for_its_replay(state: State) -> None:
+def test_a_dead_letter_keeps_its_checkpoint_for_a_retry(state: State) -> None:
     save(state, b"1")
     tell(state, c.FailJobs(1, [c.JobFailure(1, 1, "E", "m", 0)]))
     assert left(state) == b"1"
     tell(state, c.RetryJobs([1]), c.AssignJobs(1, [1]))
-    tell(state, c.PurgeDead([1]))  # it lives
+    tell(state, c.PurgeDead([1]))  # no effect, because the job is live again
     assert left(state) == b"1"
     tell(state, c.FailJobs(1, [c.JobFailure(1, 2, "E", "m", 0)]), c.PurgeDead([1]))
     assert len(state.tables.checkpoints) == 0
 
 
-def test_what_all_nodes_keep_in_memory_is_bounded(
+def test_the_total_size_of_checkpoints_is_bounded(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoints, "TOTAL_BYTES_MAX", 10)
@@ -121,20 +121,20 @@ def test_what_all_nodes_keep_in_memory_is_bounded(
     assert save(state, b"3" * 10) == []
 
 
-def test_lost_workers_use_up_no_retry_of_a_job_that_comes_further(
+def test_a_lost_worker_uses_up_no_retry_of_a_job_that_saved_progress(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unfinished, "LOSSES_MAX", 4)
     for attempt in range(1, 5):
         assert save(state, b"%d" % attempt, attempt) == []
-        save(state, b"%d" % attempt, attempt)  # said again: no further than before
+        save(state, b"%d" % attempt, attempt)  # A repeat is no further progress.
         twin = snapshot.load([dump(state)])
         assert twin.tables.checkpoints.was_advanced_by(1, attempt)
         next_worker(state, attempt)
     assert (state.tables.jobs[1].failures, 2 in state.tables.dead) == (0, True)
     save(state, b"5", 5)
     next_worker(state, 5)
-    assert 1 in state.tables.dead  # whatever it says: it may be what takes workers down
+    assert 1 in state.tables.dead  # despite its progress, as the job may be killing the workers
 
 
 def next_worker(state: State, lost: int) -> None:

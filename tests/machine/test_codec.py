@@ -1,4 +1,4 @@
-"""What the decoder refuses, and how much it refuses with it."""
+"""Tests which entries the decoder refuses, and that one bad command does not spoil its batch."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ def test_text_that_is_no_utf_8_is_refused_alone() -> None:
     assert results[1] is Rejected.UNDECODABLE
 
 
-def test_a_bottomless_pit_is_refused() -> None:
-    pit = b"\x91" * 1_000_000 + b"\xc0"  # Python 3.14 follows shallower ones to their end
+def test_extremely_deep_nesting_is_refused() -> None:
+    pit = b"\x91" * 1_000_000 + b"\xc0"  # Python 3.14 decodes shallower nesting to its end.
     with pytest.raises(msgspec.DecodeError):
         c.decode_batch(b"\x93\x01\x02\x91\x93\x0e\xa1s" + pit)
 
@@ -90,7 +90,7 @@ def test_a_bottomless_pit_is_refused() -> None:
         PACK([1, 2, [GOOD]])[:-1],
     ],
 )
-def test_what_is_no_batch_is_a_decode_error(entry: bytes) -> None:
+def test_an_entry_that_is_not_a_batch_is_a_decode_error(entry: bytes) -> None:
     with pytest.raises(msgspec.DecodeError):
         c.decode_batch(entry)
 

@@ -1,4 +1,4 @@
-"""Jobs that end together are booked by columns, and nothing else comes of it than job by job."""
+"""Tests that completing jobs in bulk has the same results as completing them one by one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
-IDS = [*range(1, 41)]  # 20 of each task; of those that come later, each has a key
+IDS = [*range(1, 41)]  # 20 of each task. Each of the KEYED jobs has a limit key.
 KEYED = [*range(41, 51)]
 ONES = [1] * 40
 COMMANDS: dict[str, c.Command] = {
@@ -63,7 +63,7 @@ def book(*commands: c.Command) -> tuple[list[Result], list[FinishedJob], bytes]:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_columns_say_the_same_as_single_jobs(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_completion_matches_the_plain_path(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     together = book(COMMANDS[name])
     assert together[1]
     monkeypatch.setattr(bulk_fast_paths, "BULK_JOBS_MIN", 1_000)

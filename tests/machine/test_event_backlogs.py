@@ -1,4 +1,4 @@
-"""An accepted event reaches the functions that are entitled to it, or its sender is refused."""
+"""Tests that an event reaches every function that is entitled to it, or its sender is refused."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_a_function_gets_more_than_a_thousand_events_of_one_name(cluster: Cluste
     assert cluster.drain(job, "mail") == [*range(1_100)]
 
 
-def test_a_short_ttl_does_not_take_earlier_events_with_it(cluster: Cluster) -> None:
+def test_a_short_ttl_does_not_expire_earlier_events(cluster: Cluster) -> None:
     job = cluster.function()
     cluster.send("chat", 1, 7 * DAY_MS)
     cluster.send("chat", 2, 1_000)
@@ -204,7 +204,7 @@ def test_a_dead_letter_blocks_no_sender(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("small")
-def test_a_function_is_told_of_a_gap_until_it_is_retried(cluster: Cluster) -> None:
+def test_a_function_gets_events_lost_until_it_is_retried(cluster: Cluster) -> None:
     job = cluster.function()
     for number in range(50):
         assert isinstance(cluster.send("tick", number, size=1_000), Delivered)

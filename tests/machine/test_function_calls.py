@@ -1,4 +1,4 @@
-"""Functions that call other jobs: each call is one job, its end is saved, and it can be undone."""
+"""Tests calls from durable functions: each creates one job, is journaled and can be undone."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Cluster:
         self.start(1)
 
     def tell(self, command: c.Command) -> tuple[Result, Effects]:
-        """Every state must survive a snapshot, and go on as before."""
+        """Applies a command, and checks that a replica from a snapshot reaches the same state."""
         encoded = c.encode_batch(c.Batch(1, self.state.now_ms + 5, [command]))
         twin = snapshot.load([dump(self.state)])
         (result,), effects = book(self.state, encoded)
@@ -66,7 +66,7 @@ class Cluster:
     def call(
         self, name: str, undo: bool = True, queue: str = "default", by: int = 1, **group: object
     ) -> int:
-        """The code; the job is the newest one."""
+        """Makes a call twice, and returns its result code. The called job is the newest job."""
         self.number += 1
         spec, attempt = JobSpec("book", queue, priority=7), self.state.tables.jobs[by].attempt
         callback = Callback(JobSpec("undo"), b'{"of":"%b",' % name.encode()) if undo else None
@@ -76,7 +76,7 @@ class Cluster:
         )  # fmt: skip
         result, _ = self.tell(AdvanceFunctions(1, [move]))
         assert isinstance(result, PerJob)
-        assert self.tell(AdvanceFunctions(1, [move]))[0] == result  # the answer was lost
+        assert self.tell(AdvanceFunctions(1, [move]))[0] == result  # as if the response was lost
         return result.codes[0]
 
     def say(self, kind: Any, *fields: Any) -> None:
@@ -85,7 +85,7 @@ class Cluster:
         assert self.tell(AdvanceFunctions(1, [move]))[0] == PerJob([0])
 
     def save(self, *steps: tuple[str, int, int]) -> None:
-        """Each step is its name, its kind, and how many had ended when it began."""
+        """Saves steps, given as name, kind, and the number of steps that ended before it began."""
         for name, kind, began in steps:
             self.say(Save, Record(name.encode(), kind, b"1", began))
 
@@ -116,7 +116,7 @@ class Cluster:
         return [(each.name, each.kind, read(each.value)["output"]) for each in row.records if row]  # type: ignore[union-attr]
 
     def undos(self) -> list[tuple[int, object, object]]:
-        """Live ones: what each undoes, and with which output."""
+        """Returns each live undo job's state, the call that it undoes and that call's output."""
         jobs = [
             each for each in self.state.tables.jobs.values() if each.spec_row.spec.name == "undo"
         ]
@@ -132,7 +132,7 @@ def cluster() -> Cluster:
     return Cluster()
 
 
-def test_a_call_is_one_job_as_urgent_as_its_caller_and_wakes_it(cluster: Cluster) -> None:
+def test_a_call_is_one_job_with_its_callers_priority_and_wakes_it(cluster: Cluster) -> None:
     assert not cluster.call("a")
     assert not cluster.call("b")
     jobs = cluster.state.tables.jobs
@@ -147,7 +147,7 @@ def test_a_call_is_one_job_as_urgent_as_its_caller_and_wakes_it(cluster: Cluster
     assert cluster.records() == [(b"b", ENDED, "done"), (b"a", JOB_UNSUCCESSFUL, None)]
 
 
-def test_open_calls_are_cancelled_with_the_caller_wherever_it_is(cluster: Cluster) -> None:
+def test_open_calls_are_cancelled_with_a_suspended_caller(cluster: Cluster) -> None:
     cluster.call("done")
     cluster.start(2)
     cluster.complete(2, b"7")
@@ -161,7 +161,7 @@ def test_open_calls_are_cancelled_with_the_caller_wherever_it_is(cluster: Cluste
     assert not len(cluster.state.tables.functions)
 
 
-def test_a_call_is_undone_where_it_ran_if_nobody_serves_the_default_queue(
+def test_an_undo_uses_its_calls_queue_if_no_worker_serves_the_default(
     cluster: Cluster,
 ) -> None:
     cluster.tell(c.UpdateWorker(1, WorkerSpec("w", 10, ("pay",), ("book", "undo"))))
@@ -172,7 +172,7 @@ def test_a_call_is_undone_where_it_ran_if_nobody_serves_the_default_queue(
     assert [job.spec_row.spec.queue for job in cluster.state.tables.jobs.values()] == ["pay"]
 
 
-def test_calls_are_undone_once_the_attempt_has_ended_the_latest_first(cluster: Cluster) -> None:
+def test_calls_are_undone_in_reverse_order_after_the_attempt_ends(cluster: Cluster) -> None:
     for name in ("a", "b", "c"):
         cluster.call(name)
     cluster.call("none", undo=False)
@@ -189,7 +189,7 @@ def test_calls_are_undone_once_the_attempt_has_ended_the_latest_first(cluster: C
     assert cluster.undos() == [(lifecycle.READY, "a", 2), (later, "b", 3)], "the others go on"
 
 
-def test_a_dead_letter_whose_calls_were_undone_begins_anew_behind_that(cluster: Cluster) -> None:
+def test_a_retried_dead_letter_starts_over_after_its_undos(cluster: Cluster) -> None:
     cluster.call("a")
     cluster.start(2)
     cluster.complete(2)
@@ -202,7 +202,7 @@ def test_a_dead_letter_whose_calls_were_undone_begins_anew_behind_that(cluster: 
     assert [job.id for job in cluster.complete(3).jobs_ready] == [1]
 
 
-def test_what_a_caller_has_died_of_can_be_repaired(cluster: Cluster) -> None:
+def test_a_retried_caller_sees_the_result_of_a_retried_call(cluster: Cluster) -> None:
     for name in ("a", "b"):
         cluster.call(name)
     cluster.start(2, 3)
@@ -215,7 +215,7 @@ def test_what_a_caller_has_died_of_can_be_repaired(cluster: Cluster) -> None:
     assert cluster.records()[0] == (b"a", ENDED, 5)
 
 
-def test_a_key_leads_to_the_job_that_has_it(cluster: Cluster) -> None:
+def test_calls_with_the_same_unique_key_share_one_job(cluster: Cluster) -> None:
     key = {"unique_keys": ["k"], "unique_ttl_ms": 10_000}
     assert not cluster.call("a", **key)
     assert not cluster.call("b", **key)
@@ -225,7 +225,7 @@ def test_a_key_leads_to_the_job_that_has_it(cluster: Cluster) -> None:
     assert cluster.call("c", **key) == Rejected.JOB_OVER
 
 
-# -- calls that run when their caller gives them up ------------------------------------------------
+# -- calls that are still running when their caller abandons them ----------------------------------
 
 
 @pytest.fixture
@@ -408,7 +408,7 @@ def test_every_on_conflict_mode_treats_a_waiting_function_as_running(
 
 
 @pytest.mark.parametrize("level", [LEVEL_11, HIGHEST_LEVEL])
-def test_the_payload_of_a_function_that_has_begun_stays(level: int) -> None:
+def test_the_payload_of_a_started_function_is_fixed_from_level_12_on(level: int) -> None:
     cluster = Cluster(level)
     cluster.save(("charge", COMPLETED, 0))
     cluster.say(Leave, 0, 1 << 40)

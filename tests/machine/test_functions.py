@@ -1,6 +1,6 @@
-"""Durable functions whatever happens to them, against what their authors count on.
+"""Tests the guarantees of durable functions in the state machine under random events.
 
-`FUNCTION_LIVES=2000 pytest ...` hunts longer.
+For a longer search, run `FUNCTION_LIVES=2000 pytest ...`.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ EVENTS = ("paid", "sent", "red.told")
 
 
 class Step(NamedTuple):
-    """One line of a function. `events` and `due_ms` are of waits; a `due_ms` alone is a sleep."""
+    """One step of a function. With `events` it is a wait, and with only `due_ms` a sleep."""
 
     name: bytes
     events: tuple[str, ...] = ()
@@ -52,10 +52,10 @@ class Step(NamedTuple):
 
 
 class Program:
-    """What one function does, and what it knows for certain."""
+    """A random function, and the results that the cluster has confirmed to it."""
 
     def __init__(self, rng: random.Random) -> None:
-        self.lines: list[list[Step]] = []  # those of one line go on side by side
+        self.lines: list[list[Step]] = []  # The steps of one line run concurrently.
         for line in range(rng.randrange(1, 7)):
             steps: list[Step] = []
             for place in range(rng.choice((1, 1, 1, 2, 4))):
@@ -68,18 +68,18 @@ class Program:
                     some = rng.sample(EVENTS, rng.choice((1, 1, 2)))
                     steps.append(Step(name, tuple(some), rng.choice((0, rng.randrange(1, 9_000)))))
             self.lines.append(steps)
-        self.saved: dict[bytes, bytes] = {}  # what the cluster said that it has
+        self.saved: dict[bytes, bytes] = {}  # the results that the cluster has acknowledged
         self.number = self.attempt = 0
-        self.last: tuple[AdvanceFunctions, list[int]] | None = None  # what it said last
+        self.last: tuple[AdvanceFunctions, list[int]] | None = None  # its last command
 
 
 class Life:
-    """A cluster with functions to which everything happens."""
+    """A state machine whose functions meet random events and faults."""
 
     def __init__(self, seed: int) -> None:
         self.rng, self.state, self.now_ms = random.Random(seed), State(), 1_000_003
         self.programs: dict[int, Program] = {}
-        self.sent: list[tuple[int, str, bytes]] = []  # by whom it may be heard: jobs below that id
+        self.sent: list[tuple[int, str, bytes]] = []  # Jobs with ids below the int may receive it.
         self.tell(c.RaiseLevel(HIGHEST_LEVEL))
         self.tell(c.RegisterWorker(WORKER))
 
@@ -114,7 +114,7 @@ class Life:
         self.tell(c.AssignJobs(next(iter(self.state.tables.workers)), some))
 
     def work(self) -> None:
-        """One of the functions that run says something, or all that is new of it at once."""
+        """Lets one of the running functions take its next action."""
         running = [job for job in self.state.tables.jobs.values() if job.state == lifecycle.RUNNING]
         if running:
             self.go_on(self.rng.choice(running))
@@ -148,7 +148,7 @@ class Life:
         ended: dict[bytes, Record],
         steps: list[Step],
     ) -> list[Save | Await]:
-        """What is new of one line."""
+        """Returns the operations for the steps of one line that have not ended yet."""
         moves: list[Save | Await] = []
         waits = {wait.name: wait for wait in row.waits}
         for step in steps:
@@ -173,7 +173,7 @@ class Life:
         return moves if self.rng.random() < 0.5 else moves[:1]
 
     def say(self, job: Job, program: Program, moves: list[Save | Await]) -> None:
-        """The answer may be lost: then the same comes again, perhaps after others have spoken."""
+        """Sends the operations. If the response is lost, repeats them, perhaps after an event."""
         program.number += len(moves)
         command = AdvanceFunctions(self.rng.choice((0, job.worker_id)), [*moves])
         (answer,) = self.tell(command)
@@ -193,14 +193,14 @@ class Life:
             assert not is_suspect(job) or job.attempt == self.row(job.id).attempt
 
     def leave(self, job: Job, program: Program, row: Function, ended: dict[bytes, Record]) -> None:
-        """Nothing but waits is left."""
+        """Usually suspends the function, which has only waits left."""
         if self.rng.random() < 0.3:
-            return  # it stays for a while
+            return  # It stays on its worker for now.
         due = [wait.due_ms for wait in row.waits if wait.due_ms]
         due += [each.at_ms for each in row.records if not self.is_over(each)]
         known = sum([bool(each.event) for each in row.records])
         if self.rng.random() < 0.3:
-            self.send()  # in the last moment
+            self.send()  # An event races with the suspension.
         program.number += 1
         run_at_ms = min(due, default=self.state.now_ms + FAR_MS)
         who = job.id, job.attempt, program.number
@@ -224,7 +224,7 @@ class Life:
                 self.tell(c.FailJobs(0, [c.JobFailure(job.id, job.attempt, "E", "", again_ms)]))
 
     def lose(self) -> None:
-        """What a function has behind it is progress."""
+        """Loses the worker. That must cost no retry of a function that made progress."""
         tables = self.state.tables
         moved = {
             job.id: job.failures
@@ -242,7 +242,7 @@ class Life:
             assert job_id in suspects or not is_suspect(job), f"{job_id} came further"
 
     def decide(self) -> None:
-        """What people do."""
+        """Cancels, retries or purges a job, as an operator does."""
         tables = self.state.tables
         ids = [*tables.jobs, *tables.dead]
         if not ids:
@@ -287,8 +287,8 @@ class Life:
                 assert job_id in tables.functions.by_job, f"{job_id} has lost its steps"
 
     def check_events(self, row: Function) -> None:
-        """Each once and in order, from the creation of the job on; who waits for one that has been
-        sent has it."""
+        """Checks that the function gets each event since its creation once and in order, and does
+        not wait for an event that was already sent."""
         heard: dict[str, list[bytes]] = defaultdict(list)
         for record in row.records:
             if record.event:
@@ -303,7 +303,7 @@ class Life:
                 assert not late, f"{row.job_id} waits for {name}, which was sent"
 
     def come_to_an_end(self) -> None:
-        """Everybody works, and nothing bad happens any more."""
+        """Runs without further faults until all jobs have ended, and checks that nothing leaks."""
         tables = self.state.tables
         for _ in range(3_000):
             if not tables.jobs and not tables.dead and not tables.stopping.by_job:
@@ -323,9 +323,9 @@ class Life:
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_functions_keep_what_they_have_done(part: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_functions_keep_their_saved_steps(part: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(part, LIVES, 4):
-        # In most lives there is hardly any room.
+        # Most runs have very little room for steps.
         monkeypatch.setattr(table, "BYTES_MAX", (1 << 30, 9_000, 3_000)[seed // 4 % 3])
         life = Life(seed)
         for step in range(150):

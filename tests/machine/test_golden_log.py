@@ -1,6 +1,6 @@
-"""Old logs must replay: tags and fields are append-only, and so is what they mean.
+"""Tests that old logs replay: tags, fields and their meanings are append-only.
 
-A failure here is not repaired by making the files anew. Add a command or a field with a default.
+Do not fix a failure here by regenerating the files. Add a command, or a field with a default.
 """
 
 from __future__ import annotations
@@ -394,7 +394,7 @@ SAMPLES: list[Command] = [
     ShareTemplate("report", ("red",)),
     DeleteTemplate("report", 2),
 ]
-# Written down once: tag, then fields in order. What earlier releases wrote has fewer fields.
+# The recorded encodings: the tag, then the fields in order. Earlier releases wrote fewer fields.
 BYTES = json.loads((GOLDEN / "commands.json").read_text())
 EARLIER_BYTES = [
     (name, told)
@@ -434,12 +434,12 @@ def test_a_golden_snapshot_is_read(name: str) -> None:
     invariants.check(state)
 
 
-def test_a_snapshot_is_written_as_it_was() -> None:
+def test_a_golden_snapshot_is_written_back_unchanged() -> None:
     written = (GOLDEN / "v11.snapshot").read_bytes()
     assert b"".join(snapshot.dump(snapshot.load([written]))) == written
 
 
-def test_the_golden_logs_know_every_command() -> None:
+def test_the_golden_logs_contain_every_command() -> None:
     told = {
         type(command)
         for name in LOGS
@@ -454,21 +454,21 @@ def test_every_command_has_a_sample() -> None:
 
 
 @pytest.mark.parametrize("command", SAMPLES, ids=lambda command: type(command).__name__)
-def test_a_command_is_written_as_ever(command: Command) -> None:
+def test_a_commands_encoding_is_unchanged(command: Command) -> None:
     encoded = msgspec.msgpack.encode(command)
     assert encoded.hex() == BYTES[type(command).__name__]
     assert msgspec.msgpack.decode(encoded, type=Command) == command
 
 
 def is_kept(told: object, now: object) -> bool:
-    """Whether all that was told stands where it stood; fields may have come behind it."""
+    """Returns whether every old value is still at its position. New fields may be appended."""
     if isinstance(told, list) and isinstance(now, list):
         return len(told) <= len(now) and all(map(is_kept, told, now))
     return told == now
 
 
 @pytest.mark.parametrize(("name", "told"), EARLIER_BYTES)
-def test_a_command_of_an_earlier_release_is_read_as_ever(name: str, told: str) -> None:
+def test_a_command_of_an_earlier_release_is_still_read(name: str, told: str) -> None:
     written = bytes.fromhex(told)
     command = msgspec.msgpack.decode(written, type=Command)
     assert type(command).__name__ == name
@@ -476,7 +476,7 @@ def test_a_command_of_an_earlier_release_is_read_as_ever(name: str, told: str) -
     assert is_kept(msgspec.msgpack.decode(written), now)
 
 
-def test_values_inside_rows_are_written_as_ever() -> None:
+def test_the_encoding_of_attempts_and_batches_is_unchanged() -> None:
     attempt = Attempt(1, 2, 3, 4, "failed", "E", "m", "l")
     assert msgspec.to_builtins(attempt) == [1, 2, 3, 4, "failed", "E", "m", "l"]
     batch = c.encode_batch(c.Batch(7, 8, [c.DrainWorker(1)]))
@@ -484,7 +484,7 @@ def test_values_inside_rows_are_written_as_ever() -> None:
 
 
 @pytest.mark.parametrize("name", BYTES)
-def test_fields_of_a_newer_release_are_passed_over(name: str) -> None:
+def test_fields_of_a_newer_release_are_ignored(name: str) -> None:
     fields = msgspec.msgpack.decode(bytes.fromhex(BYTES[name]))
     newer = msgspec.msgpack.encode([1, 2, [[*fields, "new", [1, [2]]]], 0, "new"])
     (command,) = c.decode_batch(newer).commands
@@ -492,7 +492,7 @@ def test_fields_of_a_newer_release_are_passed_over(name: str) -> None:
 
 
 def test_refusals_keep_their_numbers() -> None:
-    """They travel in results, and the digest covers them."""
+    """The numbers appear in results, and the digest covers them."""
     assert [(r.value, r.name) for r in Rejected] == [
         (1, "STALE_EPOCH"), (2, "INTERNAL"), (3, "UNKNOWN_JOB"), (4, "STALE_ATTEMPT"),
         (5, "NOT_READY"), (6, "FINISHED"), (7, "NOT_DEAD"), (8, "CONFLICT"), (9, "KEY_MISMATCH"),

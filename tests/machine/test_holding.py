@@ -1,4 +1,4 @@
-"""What a cancelled job holds, it holds until its attempt has really ended."""
+"""Tests that a cancelled job keeps its locks, limits and resources until its attempt ends."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WANTS = Wants((("gpu", 1_000),))
 KEYED = [c.SubmitJobs([c.JobGroup(SPEC, [b""])]), KeyJobs([KeySet((JobKey("db", "42"),))], [1])]
 PLACED = [c.SubmitJobs([c.JobGroup(SPEC, [b""])]), KeyJobs([KeySet((), WANTS)], [1])]
 PLAIN = [c.SubmitJobs([c.JobGroup(SPEC, [b""])])]
-# What sets the limit, and what submits a job that needs the one place.
+# For each case, the commands that set a limit of one, and those that submit a job under it.
 HELD: dict[str, tuple[list[c.Command], list[c.Command]]] = {
     "lock": ([], [LOCKED]),
     "key": ([SetLimit("key", "db", concurrency=1)], KEYED),
@@ -50,7 +50,7 @@ ENDS: dict[str, c.Command] = {
 
 
 def tell(state: State, *commands: c.Command) -> State:
-    """The state as a member has it that starts from a snapshot now."""
+    """Applies a batch, and returns the state as loaded from a snapshot."""
     book(state, c.encode_batch(c.Batch(1, state.now_ms + 1, [*commands], state.setbacks)))
     invariants.check(state)
     return snapshot.load([dump(state)])
@@ -68,7 +68,7 @@ def status(state: State, job_id: int) -> int:
 
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize("held", HELD)
-def test_the_next_one_begins_when_the_attempt_has_ended(held: str, end: str) -> None:
+def test_the_next_job_starts_when_the_cancelled_attempt_has_ended(held: str, end: str) -> None:
     limits, submission = HELD[held]
     state = tell(begun(), *limits, *submission)
     state = tell(state, c.AssignJobs(1, [1]), *submission)
@@ -84,14 +84,14 @@ def test_the_next_one_begins_when_the_attempt_has_ended(held: str, end: str) -> 
     assert not state.tables.stopping
 
 
-def test_below_its_level_everything_is_given_back_at_once() -> None:
+def test_below_level_9_a_cancelled_job_releases_its_lock_at_once() -> None:
     state = tell(begun(LEVEL_9 - 1), LOCKED)
     state = tell(state, c.AssignJobs(1, [1]), LOCKED, c.CancelJobs([1]))
     assert not state.tables.stopping
     assert status(state, max(state.tables.jobs)) == lifecycle.READY
 
 
-def test_callbacks_come_when_nothing_runs_any_more() -> None:
+def test_a_callback_waits_for_the_end_of_the_cancelled_attempt() -> None:
     group = LinkedGroup(SPEC, [b""], on_failure=Callback(JobSpec("clean"), b"{"))
     state = tell(begun(), c.SubmitLinked([group]))
     state = tell(state, c.AssignJobs(1, [1]), c.CancelJobs([1]))
@@ -124,7 +124,7 @@ def test_undo_begins_when_nothing_of_the_workflow_runs(order: c.Command) -> None
     assert names(state) == ["refund"]
 
 
-def test_a_workflow_that_is_tried_again_waits_for_what_still_runs() -> None:
+def test_a_retried_workflow_waits_for_its_cancelled_attempts() -> None:
     steps = (StepPlan("ship", JobSpec("ship"), (b"1",)),)
     state = tell(begun(), SubmitWorkflow("order", steps))
     state = tell(state, c.AssignJobs(1, [2]), CancelWorkflow(1))

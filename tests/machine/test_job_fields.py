@@ -1,6 +1,7 @@
-"""Whatever a job is asked to be, it stays: through retries, triggers, clones and restores.
+"""Tests that every field of a job's spec survives retries, triggers, clones and restores.
 
-The values are made from the fields, so that a new one has to survive as well."""
+The test values are generated from the fields, so a new field is covered automatically.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ from cluster.schedule_timing_types import Plan, Trigger
 
 
 def other_than(default: Any, kind: Any) -> Any:
-    """A value of this type that nobody gets by default."""
+    """Returns a value of this type that differs from the default."""
     while get_origin(kind) is typing.Annotated:
         kind = get_args(kind)[0]
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
@@ -51,7 +52,7 @@ def tell(state: State, *commands: Any) -> None:
     book(state, c.encode_batch(c.Batch(1, state.now_ms + 1, [*commands])))
 
 
-def test_every_field_is_another_than_the_default() -> None:
+def test_every_field_of_the_test_spec_differs_from_its_default() -> None:
     for name, value in msgspec.structs.asdict(JobSpec(SPEC.name)).items():
         assert name == "name" or getattr(SPEC, name) != value
 
@@ -71,7 +72,7 @@ def test_every_field_survives_a_death_a_trigger_and_a_snapshot() -> None:
 
 
 def test_a_change_leaves_all_other_fields_alone() -> None:
-    """Of a retry, a clone, or a run asked for by hand."""
+    """Retries, clones and manually triggered runs apply such changes."""
     changed = changed_spec(SPEC, c.JobChanges(b"payload", "q", None, 99))
     assert changed == msgspec.structs.replace(SPEC, queue="q", max_retries=99)
     assert changed_spec(SPEC, c.JobChanges(b"payload")) is SPEC

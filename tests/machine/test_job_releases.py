@@ -1,4 +1,4 @@
-"""Which release a job asks for, over its attempts."""
+"""Tests which code release a job requires, over the course of its attempts."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ class Cluster:
 
 
 @pytest.mark.parametrize("leaves", [True, False])
-def test_a_function_with_steps_goes_on_at_any_release(leaves: bool) -> None:
-    """It may wait for weeks, and its worker may go at each deploy."""
+def test_a_function_with_steps_resumes_on_any_release(leaves: bool) -> None:
+    """A function may wait for weeks, and each deployment may replace its worker."""
     cluster = Cluster()
     cluster.tell(AdvanceFunctions(1, [Save(2, 1, 1, Record(b'"a"', 0, b"1"))]))
     if leaves:
@@ -61,7 +61,7 @@ def test_a_function_with_steps_goes_on_at_any_release(leaves: bool) -> None:
     assert cluster.state.tables.job_keys.of(2) == (KEY,)
 
 
-def test_only_who_still_waits_for_this_release_is_given_up() -> None:
+def test_only_jobs_that_still_wait_for_the_release_expire() -> None:
     cluster = Cluster()
     cluster.tell(c.ReleaseJobs(1, [1, 2], [1, 1]))
     (other,) = cluster.tell(ExpireOfRelease("3a1b", [1], "nobody came"))

@@ -1,5 +1,5 @@
-"""Jobs that began together are kept as columns until somebody looks at one: a machine that gives
-each a row at once is the model."""
+"""Tests slices, which store jobs that started together as columns until one of them is accessed.
+The reference is a machine that gives every job a row at once."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ WORKERS = (1, 2, 3)
 
 
 def _both(monkeypatch: pytest.MonkeyPatch, jobs_min: int, state: State, model: State) -> Any:
-    """Books an entry at both; what it brought about there is looked at by whoever wants to."""
+    """Returns a function that applies an entry to both machines and returns both effects."""
 
     def tell(entry: bytes) -> tuple[Any, Any]:
         told = []
@@ -58,7 +58,7 @@ def _both(monkeypatch: pytest.MonkeyPatch, jobs_min: int, state: State, model: S
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
 @given(script=scripts)
-def test_any_commands_do_the_same_to_jobs_that_nobody_looked_at(
+def test_random_commands_have_the_same_outcome_with_slices(
     monkeypatch: pytest.MonkeyPatch, script: Script
 ) -> None:
     monkeypatch.setattr(blocks, "BLOCK_JOBS_MIN", 1)
@@ -73,7 +73,7 @@ def test_any_commands_do_the_same_to_jobs_that_nobody_looked_at(
 
 
 def _command(chance: random.Random, model: State) -> c.Command:
-    """Mostly what workers do with many jobs; now and then something befalls a few."""
+    """Picks a command: mostly a bulk assignment or completion, sometimes a failure or a cancel."""
     jobs = model.tables.jobs
     ready = [job_id for block in jobs.blocks.values() for job_id in block.ids()]
     worker_id = chance.choice(WORKERS)
@@ -109,13 +109,13 @@ def _command(chance: random.Random, model: State) -> c.Command:
 
 
 def _taken(state: State) -> list[Job]:
-    """Rows that a leader shows its workers."""
+    """Materialises the rows of all jobs in blocks, as the leader does to dispatch them."""
     blocks_left = state.tables.jobs.blocks.values()
     return [job for block in blocks_left for job in block.materialise([*block.ids()])]
 
 
 def _check_taken(state: State, taken: list[Job], *, is_looked_at: bool) -> None:
-    """The leader finds those that run by their rows, also if nobody else looked at them."""
+    """Checks that the leader finds running jobs by the rows that it has materialised."""
     jobs = state.tables.jobs
     for worker_id in WORKERS:
         held = [job for job in taken if job.state == lifecycle.RUNNING]
@@ -129,7 +129,7 @@ def _check_taken(state: State, taken: list[Job], *, is_looked_at: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", nightly.first(4, range(12)))
-def test_whoever_looks_and_whenever_it_is_as_if_each_had_a_row(
+def test_slices_behave_like_rows_whenever_they_are_accessed(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     chance, state, model = random.Random(seed), State(), State()
@@ -168,8 +168,8 @@ def test_whoever_looks_and_whenever_it_is_as_if_each_had_a_row(
     assert in_turn
 
 
-def test_a_few_at_the_edge_of_a_block_make_no_rows_for_the_many() -> None:
-    """A worker that once was 3 jobs out of step with the blocks stays so."""
+def test_a_few_jobs_at_the_edge_of_a_block_do_not_force_rows_for_all() -> None:
+    """A worker that is once 3 jobs out of step with the blocks stays out of step."""
     state, ids = State(), [*range(998, 2_003)]
     submit = c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b"x"] * 3_000)])
     worker = c.RegisterWorker(WorkerSpec("host", 2_000, ("*",), ("mail",)))
@@ -178,7 +178,7 @@ def test_a_few_at_the_edge_of_a_block_make_no_rows_for_the_many() -> None:
     assert [len(each.ids) for each in effects.jobs_finished.lazy_runs.values()] == [3, 1_000, 2]
 
 
-def test_jobs_that_end_in_their_turn_have_no_places_until_somebody_looks() -> None:
+def test_slices_that_complete_in_order_are_not_indexed_by_job() -> None:
     state, first = State(), (1 << PAGE_BITS) - 300  # on two pages
     state.next_job_id = first
     ids = [*range(first, first + 900)]
@@ -203,7 +203,7 @@ def _complete(ids: list[int]) -> c.CompleteJobs:
     return c.CompleteJobs(1, ids, [1] * len(ids))
 
 
-def test_what_is_left_of_a_slice_keeps_little_alive_and_gets_rows_when_looked_at() -> None:
+def test_a_nearly_empty_slice_frees_its_payloads_and_gets_rows_on_access() -> None:
     state = State()
     submit = c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b"%099d" % n for n in range(400)])])
     ids = [*range(1, 401)]
@@ -224,7 +224,7 @@ def test_what_is_left_of_a_slice_keeps_little_alive_and_gets_rows_when_looked_at
     ]
 
 
-def test_rows_that_a_leader_showed_are_not_kept_by_the_last_that_runs() -> None:
+def test_the_last_running_job_does_not_retain_the_other_materialised_rows() -> None:
     state = State()
     submit = c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b"mail"] * 400)])
     worker = c.RegisterWorker(WorkerSpec("host", 400, ("*",), ("mail",)))

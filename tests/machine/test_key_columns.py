@@ -1,4 +1,4 @@
-"""Keys come by columns where all jobs have the same ones, else as sets: it makes no difference."""
+"""Tests that limit keys lead to the same state whether they are sent as columns or as sets."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def submitted(jobs: int, keyed: KeyCommand) -> State:
 @pytest.mark.parametrize("names", [("customer",), ("api", "customer")])
 @pytest.mark.parametrize("jobs", [3, 12, 20])
 def test_columns_and_sets_lead_to_the_same_state(names: tuple[str, ...], jobs: int) -> None:
-    """Also where there are fewer jobs than keys, or more."""
+    """This also holds with fewer or more jobs than values."""
     columns = [VALUES[name] for name in names]
     sets = [
         KeySet(tuple(JobKey(*each) for each in zip(names, values, strict=True)))
@@ -45,7 +45,7 @@ def test_columns_and_sets_lead_to_the_same_state(names: tuple[str, ...], jobs: i
     assert snapshot.load([dump(one)]).tables.job_keys.of(3) == sets[2].keys
 
 
-def test_columns_that_do_not_fit_cannot_be_read() -> None:
+def test_columns_of_different_lengths_are_refused() -> None:
     for names, columns in ((("a",), []), (("a", "b"), [["x"], ["y", "z"]])):
         with pytest.raises(ValueError, match="columns differ in length"):
             KeyColumns(names, columns)

@@ -1,6 +1,6 @@
-"""Jobs of one key that begin one after the other, against what must hold whatever happens to them.
+"""Tests with random commands that jobs with the same unique key run one after the other.
 
-`FOLLOWING_LIVES=2000 pytest ...` hunts longer.
+For a longer search, run `FOLLOWING_LIVES=2000 pytest ...`.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ WORKER = WorkerSpec("host", 1_000, ("*",), ("t",), {})
 
 
 class Life:
-    """A cluster that somebody uses at random."""
+    """A state machine that receives random commands."""
 
     def __init__(self, seed: int) -> None:
         self.rng, self.state, self.now_ms = random.Random(seed), State(), 1_000_003
-        self.keys: dict[int, str] = {}  # of all jobs
+        self.keys: dict[int, str] = {}  # the unique key of every job
         self.newest: dict[str, tuple[int, bytes]] = {}
         self.tell(c.RaiseLevel(HIGHEST_LEVEL))
         self.tell(c.RegisterWorker(WORKER))
@@ -59,7 +59,7 @@ class Life:
         for command, result in zip(commands, results, strict=True):
             if isinstance(command, c.SubmitJobs | c.SubmitLinked):
                 if result is Rejected.FINISHED:
-                    continue  # a job that it was to wait for
+                    continue  # One of its dependencies has already finished.
                 assert isinstance(result, Submitted)
                 said = [
                     (key, payload)
@@ -172,14 +172,14 @@ class Life:
         for key, ids in lines.items():
             live = [i for i in ids if i in tables.jobs]
             fresh = [i for i in live if not tables.jobs[i].attempt]
-            # Who replaces a cancelled job does not wait for the end of its attempt.
+            # The job that replaces a cancelled job does not wait for the end of its attempt.
             begun = [
                 i
                 for i in (live if key.startswith("replaced") else ids)
                 if not tables.dependents.predecessor(i) or i in tables.stopping.by_job
             ]
             if key.startswith("any"):
-                continue  # some wait for jobs of other keys, and for those alone
+                continue  # Some of these wait only for jobs with other keys.
             assert len(begun) <= 1, f"{key}: {begun} go on side by side"
             assert not set(begun) & set(fresh[1:]), f"{key}: {begun} begins before {fresh}"
             if live:
@@ -195,7 +195,7 @@ class Life:
                 assert not dead, f"{key}: {begun} begins behind dead letters {dead}"
 
     def come_to_an_end(self) -> None:
-        """Nobody does anything any more but for workers, and dead letters are purged."""
+        """Runs all remaining jobs and purges the dead letters. Nothing may be left afterwards."""
         tables = self.state.tables
         for _ in range(10_000):
             if not (tables.jobs or tables.dead or tables.stopping.by_job):
@@ -223,7 +223,7 @@ class Life:
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_one_after_the_other_whatever_happens(part: int) -> None:
+def test_jobs_of_one_key_run_one_after_the_other(part: int) -> None:
     for seed in range(part, LIVES, 4):
         life = Life(seed)
         for step in range(60):
@@ -237,8 +237,8 @@ def test_one_after_the_other_whatever_happens(part: int) -> None:
         life.come_to_an_end()
 
 
-def test_a_job_does_not_wait_for_a_time_that_was_wrong() -> None:
-    """Its delay was counted from a clock that ran ahead by a year."""
+def test_a_waiting_jobs_delay_is_corrected_when_time_is_set_back() -> None:
+    """The delay was counted from a clock that was a year ahead."""
     life, ahead_ms = Life(0), 365 * 86_400_000
 
     def submit(due_ms: int) -> c.Command:

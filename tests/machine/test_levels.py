@@ -1,4 +1,4 @@
-"""Feature levels: everything in the log has one; what is above the cluster's is read by nobody."""
+"""Tests that every command and field has a feature level, and is refused below that level."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from cluster.machine.limits.table import Subject
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
-# The fields of everything that the first release which is still read wrote into its log.
+# The fields of every struct that the oldest supported release wrote into its log.
 FIRST_FIELDS: dict[str, list[str]] = json.loads(
     (Path(__file__).parent / "golden" / "fields-4.json").read_text()
 )
@@ -45,8 +45,8 @@ def structs_of(kind: Any, found: dict[str, type[msgspec.Struct]]) -> dict[str, A
     return found
 
 
-def test_no_command_joins_a_level_that_releases_know() -> None:
-    """A new one gets the next level: the one of its resource type, or in what came `later`."""
+def test_no_command_is_added_to_a_released_level() -> None:
+    """A new command gets the next level, from its resource type or from that type's `later`."""
     assert set(COMMAND_LEVELS) == set(get_args(c.Command))
     assert [*sorted(feature_level_support.LEVELS)] == [*range(BASE_LEVEL, HIGHEST_LEVEL + 1)]
     known = json.loads((Path(__file__).parent / "golden" / "levels-9.json").read_text())
@@ -58,8 +58,8 @@ def test_no_command_joins_a_level_that_releases_know() -> None:
 
 
 def test_every_field_has_a_level() -> None:
-    """A field that was appended, also inside a value, has a row in FIELDS; one of a new struct came
-    with the command that holds it, unless it has a row, too."""
+    """A field that was appended to an existing struct must be in FIELD_LEVELS. A field of a new
+    struct has the level of the command that holds it, unless it is listed too."""
     structs = structs_of(c.Command, {})
     known = {f"{name}.{field}" for name in structs for field in structs[name].__struct_fields__}
     first = {f"{name}.{field}" for name, fields in FIRST_FIELDS.items() for field in fields}
@@ -99,7 +99,7 @@ def test_a_command_above_the_level_is_refused_as_by_a_release_that_cannot_read_i
     results, _ = book(State(), c.encode_batch(newer))
     assert results[2] is Rejected.UNDECODABLE
     assert results[6] == AssignedIds([2])
-    # Up to the raise, a release that cannot read the command books the same.
+    # Until the level is raised, a release that cannot read the command reaches the same state.
     unknown: Any = c.Unreadable("tag 27")
     mine, theirs = State(), State()
     apply(mine, c.Batch(1, 1, list(newer.commands[:4])))
@@ -118,10 +118,10 @@ def test_a_snapshot_keeps_the_level_and_one_of_a_higher_level_is_refused() -> No
         snapshot.load([dump(state)])
 
 
-def test_members_tell_what_they_support() -> None:
+def test_level_support_round_trips_through_member_metadata() -> None:
     support = LevelSupport(5, 2, held=4, born=5)
     assert LevelSupport.read(support.meta()) == support
-    assert LevelSupport.read({"levels": "5 2 4 5 9"}) == support  # a later release says more
+    assert LevelSupport.read({"levels": "5 2 4 5 9"}) == support  # A later release may add fields.
     assert (
         support.highest_allowed,
         LevelSupport(3).highest_allowed,
@@ -132,7 +132,7 @@ def test_members_tell_what_they_support() -> None:
 
 
 def test_a_new_cluster_of_this_level_and_one_from_a_snapshot_hold_the_same_limits() -> None:
-    """A state is given its level when it is new, by a command, or by a snapshot."""
+    """A state gets its level when it is created, from a command, or from a snapshot."""
     state = State()
     state.level = HIGHEST_LEVEL
     for limit in (c.SetLimit("key", "api", "", 1), c.SetLimit("key", "api", "x", weight=2)):
@@ -144,7 +144,7 @@ def test_a_new_cluster_of_this_level_and_one_from_a_snapshot_hold_the_same_limit
 
 
 def test_a_table_counts_in_the_digest_from_its_own_level_on() -> None:
-    """Releases that know different tables stay equal until the cluster is raised."""
+    """Releases with different tables have equal digests until the feature level is raised."""
     state = State()
     counts = state.tables.digest_row_counts(HIGHEST_LEVEL)
     later = state.tables.calendars

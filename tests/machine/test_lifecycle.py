@@ -1,4 +1,4 @@
-"""The table of states, its page, and that nothing moves a job but by it."""
+"""Tests the table of a job's state transitions, and that the manual shows the current table."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_every_state_is_explained() -> None:
     assert set(NAMES.values()) == set(lifecycle_page.MEANING)
 
 
-def test_what_has_completed_never_comes_back() -> None:
+def test_no_transition_leaves_the_completed_state() -> None:
     left = {state for state, _ in LIFECYCLE if lifecycle.is_finished(state)}
     assert left == {lifecycle.FAILED, lifecycle.CANCELLED, lifecycle.SKIPPED}
 

@@ -1,4 +1,4 @@
-"""No limit is exceeded, whatever happens in whatever order. `LIMIT_SEEDS=5000` hunts longer."""
+"""Tests that no limit is ever exceeded. For a longer search, set `LIMIT_SEEDS=5000`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cluster.machine.tables import Job
 SEEDS = int(os.environ.get("LIMIT_SEEDS", "16"))
 STEPS = 150
 HOUR_MS = 3_600_000
-MOVES = [  # what starts jobs and ends them, and few others
+MOVES = [  # the moves that start and end jobs, and a few others
     *(n for n, maker in enumerate(KINDS) if maker.__name__ in {
         "_submit", "_assign", "_assign_many", "_complete", "_complete_many", "_fail", "_release",
         "_cancel", "_retry", "_register", "_remove", "_limit", "_set_time_back", "_cost",
@@ -39,7 +39,7 @@ def subjects_of(state: State, job: Job) -> list[Subject]:
 
 
 def limits_of(state: State) -> dict[Subject, Limit]:
-    """By what each is counted for: what is said of all values of a key holds for each."""
+    """Returns the limits by subject. A limit for all values of a key applies to each value."""
     found: dict[Subject, Limit] = {}
     for limit in state.tables.limits.rows():
         if limit.kind != "key":
@@ -52,7 +52,7 @@ def limits_of(state: State) -> dict[Subject, Limit]:
 
 
 def running(state: State) -> Counter[Subject]:
-    """Counted anew, as if nobody kept count."""
+    """Counts the running jobs from scratch, independently of the state's counters."""
     return Counter(
         subject
         for job in state.tables.jobs.values()
@@ -62,7 +62,7 @@ def running(state: State) -> Counter[Subject]:
 
 
 class Witness:
-    """Watches one state: how many run, and when they started since their rate was set."""
+    """Checks one state's running jobs, and their starts since each rate was set, against limits."""
 
     def __init__(self) -> None:
         self.state = State()
@@ -109,15 +109,15 @@ def test_no_limit_is_ever_exceeded(part: int) -> None:
                 witness.book(commands, step)
         invariants.check(witness.state)
         limited += witness.limited
-    assert limited > SEEDS  # or nothing was tried
+    assert limited > SEEDS  # Otherwise the limits were hardly reached.
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 10, 40, 99, 100, 101, 997, 5_000])
 @pytest.mark.parametrize("late_ms", [0, 1, 3])
-def test_without_a_burst_no_period_sees_more_and_nearly_all_of_it_is_used(
+def test_a_rate_without_a_burst_is_never_exceeded_and_nearly_reached(
     count: int, late_ms: int
 ) -> None:
-    """Somebody starts whatever the limit lets start, a little late."""
+    """Starts as many jobs as the limit allows, each time up to `late_ms` late."""
     rng, limit = random.Random(count), Limit("queue", "q", rate=rate_of(count, 1_000, 0))
     free_ns, now_ms, starts = 0, 1, []
     while now_ms < 5_000:
@@ -137,8 +137,8 @@ def test_without_a_burst_no_period_sees_more_and_nearly_all_of_it_is_used(
 
 @pytest.mark.parametrize("count", [2, 3, 10, 39])
 @pytest.mark.parametrize("period_ms", [1_000, HOUR_MS])
-def test_few_starts_that_come_late_are_made_up_for(count: int, period_ms: int) -> None:
-    """Each by up to half the time between two: without that a fifth of them would be lost."""
+def test_a_low_rate_makes_up_for_late_starts(count: int, period_ms: int) -> None:
+    """Each start is up to half an interval late. Without catching up, a fifth would be lost."""
     rng, starter, periods = random.Random(count), Starter("queue", "q"), 50
     starter.limit(rate_of(count, period_ms, 0))
     while starter.now_ms < periods * period_ms:
@@ -149,28 +149,28 @@ def test_few_starts_that_come_late_are_made_up_for(count: int, period_ms: int) -
     assert len(starts) >= (1 - 0.3 / count - 0.02) * count * periods
 
 
-def test_after_a_pause_one_starts_at_a_time() -> None:
+def test_an_idle_period_allows_no_burst() -> None:
     starter = Starter("queue", "q")
     starter.limit(rate_of(10, 10_000, 0))
     assert [starter.start(after) for after in (0, 1_000, 1_900, 100, 0)] == [1, 1, 1, 1, 0]
     assert [starter.start(after) for after in (3_000, 0, 999, 1)] == [1, 0, 0, 1]
 
 
-def test_what_costs_more_than_may_be_owed_starts_when_nothing_is() -> None:
+def test_a_job_that_costs_more_than_the_burst_starts_when_the_bucket_is_full() -> None:
     limit = Limit("key", "api", "x", 0, Rate(60, 60_000, 2, 1_000 * MS_NS, 2_000 * MS_NS))
     assert [limit.headroom(0, 0, 0, cost) for cost in (1, 2, 3, 500)] == [2, 1, 1, 1]
     assert [limit.headroom(0, 1, 0, cost) for cost in (1, 2, 3)] == [1, 0, 0]
     assert limit.opens_ns(5_000 * MS_NS, 3) == 5_000 * MS_NS
 
 
-def test_no_burst_is_owed_for_years() -> None:
+def test_a_burst_that_takes_over_a_year_to_refill_is_refused() -> None:
     with pytest.raises(ValueError, match="more than a year"):
         rate_of(1, 86_400_000, 500)
     assert rate_of(1, 30 * 86_400_000, 0).tolerance_ns < DEBT_MAX_NS
 
 
 class Starter:
-    """One limited thing, of which everything starts that may."""
+    """One rate-limited subject, which starts as many jobs as its limit allows."""
 
     def __init__(self, *subject: str) -> None:
         self.state, self.subject = State(), Subject(*subject)  # type: ignore[arg-type]
@@ -186,13 +186,13 @@ class Starter:
         self.tell(c.SetLimit(kind, name, own if value is None else value, rate=rate))
 
     def wait_ms(self) -> int:
-        """Until the next one may."""
+        """Returns the time until the next job may start."""
         limit = self.state.tables.limits.find(self.subject)
         opens_ns = limit.opens_ns(self.state.tables.starts.free_ns(self.subject, limit.rate))
         return max(-(-opens_ns // MS_NS) - self.now_ms, 0)
 
     def start(self, after_ms: int = 0) -> int:
-        """How many may by now."""
+        """Advances the time, and starts all jobs that the limit allows. Returns their number."""
         self.now_ms += after_ms
         self.tell()
         tables, now_ns = self.state.tables, self.now_ms * MS_NS
@@ -212,7 +212,7 @@ def test_a_new_rate_counts_from_now_on(subject: tuple[str, ...], is_deleted: boo
     starter = Starter(*subject)
     starter.limit(rate_of(1, HOUR_MS, 0))
     if subject == ("key", "api"):
-        starter.subject = Subject("key", "api", "any")  # one of those for whom it is said
+        starter.subject = Subject("key", "api", "any")  # a value that the limit covers
     said = subject[2] if len(subject) > 2 else ""
     assert [starter.start(), starter.start(60_000)] == [1, 0]
     if is_deleted:
@@ -227,13 +227,13 @@ def test_a_new_rate_counts_from_now_on(subject: tuple[str, ...], is_deleted: boo
     assert [starter.start(HOUR_MS - 1), starter.start(1)] == [0, 1]
 
 
-def test_what_is_said_of_all_values_changes_nothing_for_one_with_its_own_rate() -> None:
+def test_a_keys_default_rate_does_not_affect_a_value_with_its_own_rate() -> None:
     starter = Starter("key", "api", "x")
     starter.limit(rate_of(1, HOUR_MS, 0))
     assert starter.start() == 1
     starter.limit(rate_of(100, 1_000, 0), "")
     assert starter.start(60_000) == 0
-    starter.limit(Rate(0))  # from now on it is like the others
+    starter.limit(Rate(0))  # From now on the key's default rate applies.
     assert starter.start() > 0
 
 
@@ -247,7 +247,7 @@ def test_a_burst_is_forgotten_after_a_period_of_the_new_rate() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_no_period_of_a_raised_rate_sees_more_than_it_allows(seed: int) -> None:
-    """Whatever started before counts."""
+    """The starts under the earlier rate count too."""
     rng, starter = random.Random(seed), Starter("queue", "q")
     count, burst = rng.randint(1, 30), rng.choice([0, 0, 5])
     for _ in range(4):
@@ -260,7 +260,7 @@ def test_no_period_of_a_raised_rate_sees_more_than_it_allows(seed: int) -> None:
         count += rng.randint(1, 60)
 
 
-def test_numbers_that_corrected_costs_left_wrong_end_with_their_level() -> None:
+def test_level_7_repairs_the_counts_that_corrected_costs_left_wrong() -> None:
     story = Story()
     story.tell(c.RaiseLevel(LEVEL_7 - 1))
     for line in (

@@ -1,4 +1,4 @@
-"""A restored cluster gives out no number that another life of the same data may have given."""
+"""Tests that a restored cluster reuses no id, attempt, version or token of another incarnation."""
 
 from __future__ import annotations
 
@@ -80,13 +80,13 @@ def backup() -> bytes:
 def restored(life: str, clock_ms: int = 0, of: bytes | None = None, level_max: int = 0) -> State:
     state = snapshot.load([of or backup()])
     detach(state, level_max=level_max)
-    state = snapshot.load([dump(state)])  # as it is planted
+    state = snapshot.load([dump(state)])  # as a restore writes it to disk
     assert tell(state, *initial_commands(state, life, (), clock_ms)) == [DONE]
     return snapshot.load([dump(state)])
 
 
 def assigned(state: State, *job_ids: int) -> dict[int, int]:
-    """Their attempts, at a worker that has just come."""
+    """Assigns the jobs to a new worker, and returns their attempt numbers."""
     (worker,) = tell(state, c.RegisterWorker(WORKER))
     assert isinstance(worker, Registered)
     tell(state, c.AssignJobs(worker.worker_id, list(job_ids)))
@@ -106,14 +106,14 @@ def test_a_worker_of_the_old_cluster_cannot_finish_a_job_of_the_backup() -> None
         assert tell(new, c.CompleteJobs(0, [job_id], [before])) == [Settled([])]
 
 
-def test_nothing_is_named_alike_in_two_lives_of_one_backup() -> None:
+def test_two_incarnations_of_one_backup_share_no_number() -> None:
     numbers = []
     for life in ("01", "02"):
         state = restored(life)
         (submitted,) = tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"new"])]))
         assert isinstance(submitted, Submitted)
         attempts = assigned(state, 1, 2, 3)
-        assert assigned(state, submitted.first) == {submitted.first: 1}  # it is nobody else's
+        assert assigned(state, submitted.first) == {submitted.first: 1}  # a new job starts at 1
         versions = {state.tables.schedules["s"].version, state.tables.calendars["de"].version}
         numbers.append(
             {submitted.first, *state.tables.workers, *attempts.values(), *versions} - {1}
@@ -121,7 +121,7 @@ def test_nothing_is_named_alike_in_two_lives_of_one_backup() -> None:
     assert not numbers[0] & numbers[1]
 
 
-def test_a_version_from_before_overwrites_nothing() -> None:
+def test_a_version_from_before_the_restore_is_stale() -> None:
     state = restored("01")
     row = state.tables.schedules["s"]
     assert tell(state, put(b"of the old cluster", 1)) == [Rejected.STALE_VERSION]
@@ -135,7 +135,7 @@ def test_a_version_from_before_overwrites_nothing() -> None:
     assert tell(state, calendar("fr", 1)) == [Rejected.STALE_VERSION]
 
 
-def test_a_job_that_lost_its_worker_before_is_not_blamed_for_the_end_of_its_cluster() -> None:
+def test_a_restore_does_not_kill_a_job_that_had_lost_a_worker_before() -> None:
     state = snapshot.load([backup()])
     tell(state, c.RaiseLevel(LEVEL_5), c.AssignJobs(1, [3]), c.RemoveWorker(1, True, "silent"))
     assigned(state, 3)
@@ -143,7 +143,7 @@ def test_a_job_that_lost_its_worker_before_is_not_blamed_for_the_end_of_its_clus
     assert state.tables.jobs[3].failures == 2
 
 
-def test_functions_wait_and_end_whatever_numbers_a_life_has() -> None:
+def test_functions_work_with_the_largest_numbers_of_an_incarnation() -> None:
     state = restored(f"{SKIP_FACTOR_MAX - 1:x}", CLOCK_MAX_MS - 1)
     tell(state, c.RaiseLevel(LEVEL_10), c.SubmitJobs([c.JobGroup(SPEC, [b"new"])]))
     new = state.next_job_id - 1
@@ -165,11 +165,11 @@ def test_functions_wait_and_end_whatever_numbers_a_life_has() -> None:
         assert tell(state, AnswerQuestion(question, b"true", "ann")) == [DONE]
 
 
-def test_a_life_begins_once() -> None:
+def test_an_incarnation_begins_only_once() -> None:
     state = restored("01")
     assert initial_commands(state, "02", (), NOW_MS) == []
     before = state.next_job_id, state.versions_from
-    assert tell(state, c.BeginLife(1, 1)) == [DONE]  # of a leader that did not know
+    assert tell(state, c.BeginLife(1, 1)) == [DONE]  # from a leader that did not know yet
     assert tell(state, BeginFencedLife(1, 1, 1, 1)) == [DONE]
     assert before == (state.next_job_id, state.versions_from)
 
@@ -177,7 +177,7 @@ def test_a_life_begins_once() -> None:
 @pytest.mark.parametrize(
     ("level_max", "level"), [(0, LEVEL_12), (LEVEL_4, 2), (LEVEL_5 + 1, LEVEL_5)]
 )
-def test_a_bound_of_the_level_holds_in_a_restored_cluster(level_max: int, level: int) -> None:
+def test_a_restored_cluster_respects_the_maximum_feature_level(level_max: int, level: int) -> None:
     state = snapshot.load([backup()])
     detach(state, level_max=level_max)
     assert (state.level, state.awaits_incarnation) == (level, level >= LEVEL_5)
@@ -191,7 +191,7 @@ def test_a_cluster_that_was_never_restored_counts_from_one() -> None:
     assert state.tables.schedules["s"].version == 1
 
 
-def test_a_version_of_a_deleted_schedule_changes_none_that_follows_it() -> None:
+def test_a_deleted_schedules_version_does_not_match_its_successor() -> None:
     state = State()
     tell(state, c.RaiseLevel(LEVEL_5), put(b"mine"), put(b"mine, changed"), c.DeleteSchedule("s"))
     (made,) = tell(state, put(b"somebody else's"))
@@ -232,7 +232,7 @@ def test_tokens_grow_through_any_sequence_of_restores(seed: int) -> None:
 
 
 @pytest.mark.parametrize("clock_ms", [0, 5_000, NOW_MS - 9 * YEAR_MS, NOW_MS - MINUTE_MS, 1 << 52])
-def test_a_wrong_clock_takes_no_token_back_and_uses_none_up(clock_ms: int) -> None:
+def test_tokens_keep_growing_when_a_restore_has_a_wrong_clock(clock_ms: int) -> None:
     old = restored("01", NOW_MS)
     taken = dump(old)
     last = [tokens(old) for _ in range(5)][-1]

@@ -1,4 +1,4 @@
-"""Jobs that wait for a lock: one that something else keeps from starting holds up no other."""
+"""Tests that a job that is blocked for another reason does not hold up a lock's wait queue."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def ready(state: State) -> list[int]:
             if jobs[job_id].state == lifecycle.READY]  # fmt: skip
 
 
-def test_a_job_that_no_worker_takes_holds_up_only_its_like() -> None:
+def test_an_unplaceable_job_holds_up_only_jobs_with_the_same_requirements() -> None:
     state = with_lock(size=1)
     submit(state, MARS, None, None, MARS, ANN)
     first = min(state.tables.lock_queues.by_job)
@@ -62,7 +62,7 @@ def test_a_job_that_no_worker_takes_holds_up_only_its_like() -> None:
 
 
 def test_jobs_that_lost_workers_hold_up_no_others() -> None:
-    """They wait until they can begin alone."""
+    """Jobs that have lost their workers wait until they can run alone."""
     state = with_lock(size=2)
     submit(state, None, None)
     first = min(state.tables.lock_queues.by_job)
@@ -75,8 +75,8 @@ def test_jobs_that_lost_workers_hold_up_no_others() -> None:
     assert ready(state) == [first, first + 1, max(state.tables.lock_queues.by_job) - 1]
 
 
-def test_who_needs_two_places_is_not_passed_by_for_ever() -> None:
-    """Only one place at a time comes free, and others would take it."""
+def test_a_job_that_needs_two_permits_does_not_starve() -> None:
+    """Permits become free one at a time, and other jobs would take each of them."""
     state = with_lock(size=2)
     tell(state, c.RegisterWorker(WorkerSpec("w", 9, ("*",), ())))
     worker = max(state.tables.workers)
@@ -94,8 +94,8 @@ def test_who_needs_two_places_is_not_passed_by_for_ever() -> None:
 
 
 @pytest.mark.parametrize("seed", nightly.first(10, range(30)))
-def test_whoever_can_start_starts(seed: int) -> None:
-    """Whatever else needs the same locks, and never starts."""
+def test_every_job_that_can_start_eventually_starts(seed: int) -> None:
+    """This holds although jobs that can never start need the same locks."""
     rng, state = random.Random(seed), with_lock(size=2)
     tell(state, SizeLock("a", 2), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     worker, stuck, running = max(state.tables.workers), set[int](), list[int]()
@@ -115,7 +115,7 @@ def test_whoever_can_start_starts(seed: int) -> None:
     assert set(state.tables.lock_queues.by_job) <= stuck
 
 
-def test_who_waited_before_the_level_was_raised_is_sorted_anew() -> None:
+def test_waiting_jobs_are_regrouped_when_the_level_is_raised() -> None:
     state = with_lock(size=1, level=LEVEL_7)
     submit(state, MARS, None, ANN, MARS, None)
     first = min(state.tables.lock_queues.by_job)

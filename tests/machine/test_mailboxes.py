@@ -18,13 +18,13 @@ SUBMIT = c.SubmitJobs([c.JobGroup(JobSpec("chat"), [b"{}"] * 3)])
 SEND = SendMessage(2, "default", "topic", b"1")
 
 
-def test_an_older_level_takes_no_message() -> None:
+def test_a_message_is_refused_below_level_12() -> None:
     state = State()
     assert tell(state, c.RaiseLevel(LEVEL_12 - 1), SUBMIT, SEND)[-1] == Rejected.UNDECODABLE
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_mailbox_goes_three_days_after_its_job(fails: bool) -> None:
+def test_a_mailbox_is_deleted_three_days_after_its_job(fails: bool) -> None:
     state = begun()
     tell(state, SUBMIT, SEND)
     if fails:

@@ -1,4 +1,4 @@
-"""Jobs of several priorities in one group are the jobs that groups of one priority would make."""
+"""Tests that a group with mixed priorities creates the same jobs as one group for each priority."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def after(command: c.Command) -> tuple[State, ReadyQueues]:
 
 
 @pytest.mark.parametrize("times", [(), (2_000,), (0, 3_000, 4_000)])
-def test_they_are_what_groups_of_one_priority_make(times: tuple[int, ...]) -> None:
+def test_a_mixed_group_matches_groups_of_one_priority(times: tuple[int, ...]) -> None:
     mixed, ready = after(SubmitMixed([group(*times)]))
     apart, others = after(SubmitJobs(list(group(*times).by_priority())))
     for state in (mixed, apart):
@@ -49,7 +49,7 @@ def test_they_are_what_groups_of_one_priority_make(times: tuple[int, ...]) -> No
 
 
 @pytest.mark.parametrize("priorities", [b"\1", bytes(7), b"\1\2\3\4\5\6\x0b"])
-def test_what_has_no_priority_is_not_read(priorities: bytes) -> None:
+def test_a_group_with_invalid_priorities_is_unreadable(priorities: bytes) -> None:
     fields = [["t"], PAYLOADS, 0, 0, 0, None, 0, 0, priorities]
     entry = msgspec.msgpack.encode([1, NOW_MS, [[61, [fields]]]])
     (command,) = c.decode_batch(entry).commands

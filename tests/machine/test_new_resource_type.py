@@ -1,5 +1,4 @@
-"""A new resource type takes one module and one line: a copy of the machine gets both, and tries
-it."""
+"""Tests in a copy of the code that a new resource type takes only one module and one line."""
 
 from __future__ import annotations
 

@@ -1,6 +1,5 @@
-"""What is accounted for: everything up to there was launched or written down, nothing behind it is
-told again, and nothing before the next occurrence is lost.
-"""
+"""Tests a schedule's `accounted_ms`. Every occurrence up to that time was launched or recorded,
+none of them is reported again, and none before the next occurrence is lost."""
 
 from __future__ import annotations
 
@@ -54,14 +53,14 @@ def test_every_launch_of_one_decision_is_offered() -> None:
     assert (row.accounted_ms, row.executions) == (8_000, 3)
 
 
-def test_an_equal_plan_goes_on_where_it_was() -> None:
+def test_replacing_a_schedule_with_the_same_plan_keeps_its_position() -> None:
     state, _ = planned()
     book(state, 5_000, FireSchedule("s", 5_000, 9_000, 0, 9_000))
     book(state, 7_000, put(9_000, replace=True))
     assert state.tables.schedules["s"].accounted_ms == 5_000
 
 
-def test_another_plan_begins_now_and_drops_what_was_due_in_sight_of_all() -> None:
+def test_a_changed_plan_starts_now_and_records_the_due_run_as_skipped() -> None:
     state, _ = planned()
     _, effects = book(state, 7_000, put(8_000, OTHER, replace=True))
     row = state.tables.schedules["s"]
@@ -77,13 +76,13 @@ def test_a_definition_without_nominal_times_does_not_plan_what_has_run() -> None
         state, _ = planned()
         book(state, 5_000, FireSchedule("s", 5_000, 9_000, 0, 9_000))
         state.level = level
-        assert book(state, 5_000, again)[0] == answer  # as all members of such a cluster book it
+        assert book(state, 5_000, again)[0] == answer  # Old levels must keep their old result.
         invariants.check(state)
         book(state, 5_000, RaiseLevel(HIGHEST_LEVEL))
         invariants.check(state)
 
 
-def test_a_pause_ends_where_its_last_record_does() -> None:
+def test_a_resume_accounts_for_the_missed_occurrences_that_it_records() -> None:
     state, row = planned()
     book(state, 5_000, FireSchedule("s", 5_000, 6_000, 0, 6_000))
     book(state, 5_500, PauseSchedule("s"))

@@ -1,4 +1,4 @@
-"""Tables in order, compared with sorting all of them each time."""
+"""Tests paging through `PaginatedDict` by comparison with a fully sorted list."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run(search: Search[Any], between: Any = lambda: None) -> Any:
 
 @pytest.mark.parametrize("seed", nightly.first(2, range(20)))
 def test_pages_are_those_of_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While others change the tables, also between the steps of a search."""
+    """The tables change between searches, and between the steps of a search."""
     monkeypatch.setattr(dict_with_sorted_index, "ITEMS_PER_YIELD", 5)
     monkeypatch.setattr(dict_with_sorted_index, "PENDING_MIN", 10)
     rng = random.Random(seed)
@@ -52,8 +52,8 @@ def test_pages_are_those_of_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyP
         assert found == fitting[:limit]
 
 
-def test_a_page_costs_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once somebody has asked for one nobody looks at all rows again."""
+def test_a_later_page_needs_no_full_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After the first page has built the index, a search finishes in one step."""
     table = PaginatedDict[str, int]()
     for n in range(5_000):
         table[f"n{n:04}"] = n
@@ -66,7 +66,7 @@ def test_a_page_costs_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     assert done.value.value == ["n0000x", "n0002"]
 
 
-def test_changes_are_not_noted_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_list_of_pending_changes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     table = PaginatedDict[str, int]()
     run(names_after([table], "", 2))
     for n in range(3 * dict_with_sorted_index.PENDING_MIN):

@@ -1,4 +1,4 @@
-"""Rows of many jobs: no dict of them grows so large that it holds the loop, and none is lost."""
+"""Tests `Pages`, which splits job rows over small dicts so that no resize stalls the event loop."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _row(job_id: int) -> Job:
     return Job(job_id, KIND, b"", 0, 0, 0)
 
 
-def test_they_are_a_mapping_whatever_comes_and_goes() -> None:
+def test_pages_behave_like_a_dict() -> None:
     pages, model, chance = Pages(), dict[int, Job](), random.Random(7)
     for _ in range(2_000):
         first = chance.randrange(4 * PAGE)
@@ -49,7 +49,7 @@ def test_they_are_a_mapping_whatever_comes_and_goes() -> None:
     assert all(pages.by_number.values())
 
 
-def test_a_million_rows_stand_in_dicts_that_grow_within_a_moment() -> None:
+def test_a_million_rows_are_stored_in_dicts_of_bounded_size() -> None:
     pages = Pages()
     row = _row(0)
     for first in range(0, 1_000_000, 1_000):
@@ -58,7 +58,7 @@ def test_a_million_rows_stand_in_dicts_that_grow_within_a_moment() -> None:
     assert max(map(len, pages.by_number.values())) <= PAGE
 
 
-def test_jobs_on_both_sides_of_an_edge_are_run_and_completed_together() -> None:
+def test_jobs_across_a_page_boundary_are_assigned_and_completed_together() -> None:
     state = replay.state_after(replay.submissions(PAGE + 2_000))
     ids = [*range(PAGE - 300, PAGE + 300)]
     apply(state, replay.entry(AssignJobs(replay.WORKER_ID, ids)))

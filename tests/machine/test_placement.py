@@ -1,4 +1,4 @@
-"""No worker ever gives more of a resource than it has."""
+"""Tests that the jobs on a worker never use more of a resource than the worker offers."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ MOVES = [n for n, maker in enumerate(KINDS) if maker.__name__ in NAMES]
 
 
 def check(state: State, started: list[int]) -> int:
-    """Those that began just now found room, beside all others at their worker."""
+    """Checks that each started job fits its worker. Returns how many had placement requirements."""
     tables, placed = state.tables, 0
     for job_id in started:
         wants, job = tables.job_keys.wants(job_id), tables.jobs.get(job_id)
@@ -61,10 +61,10 @@ def test_nothing_is_oversubscribed(part: int) -> None:
                 _, effects = book(state, c.encode_batch(one))
                 placed += check(state, [job.id for job in effects.jobs_assigned])
         invariants.check(state)
-    assert placed  # or nothing was tried
+    assert placed  # Otherwise the test has checked nothing.
 
 
-def test_amounts_are_read_alike_everywhere() -> None:
+def test_resource_amounts_are_parsed_as_thousandths() -> None:
     told = {"2": 2_000, "0.5": 500, "1.25": 1_250, "-1": 0, "many": 0, "1.2345": 0, "": 0, "٣": 0}
     assert {text: amount_of(text) for text in told} == told
     assert meets_requirements({"resource.cpu": "0.5"}, Wants((("cpu", 500),)))

@@ -1,4 +1,4 @@
-"""What no sequence of batches can break. `MACHINE_EXAMPLES=20000 pytest ...` hunts longer."""
+"""Property tests of the state machine. For a longer search, set `MACHINE_EXAMPLES=20000`."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_replica_restored_from_a_snapshot_goes_on_as_the_others(
     state, log = live(script)
     twin = goes_on_from_snapshots(log, restart_at)
     assert dump(twin) == dump(state)
-    # And when all that waits has come due, too.
+    # The replicas must also agree after all timers have fired.
     far = encode_batch(Batch(9, state.now_ms + 10**9, [], state.setbacks))
     for replica in (state, twin):
         book(replica, far)
@@ -85,7 +85,7 @@ def test_a_replica_restored_from_a_snapshot_goes_on_as_the_others(
 def test_damaged_entries_are_refused_and_never_raise(
     script: Script, damage: list[tuple[int, int]]
 ) -> None:
-    """A reader either says DecodeError or gets a batch that the machine can book."""
+    """The decoder either raises DecodeError or returns a batch that the machine can apply."""
     _, log = live(script)
     state = State()
     for encoded in log:

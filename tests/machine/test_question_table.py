@@ -1,4 +1,4 @@
-"""What functions ask people: opened with a wait, and ended with it."""
+"""Tests the table of questions that functions ask people. A question lives as long as its wait."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def state() -> State:
 
 
 def ask(state: State, job_id: int = 1, number: int = 1, attempt: int = 1) -> int:
-    """The code of the refusal."""
+    """Asks a question, and returns the result code, which is 0 on success."""
     wait = Wait(number, b'"q%d"' % number, state.now_ms + FOR_MS)
     move = Await(job_id, attempt, number, wait, ASKED)
     (result,) = tell(state, AdvanceFunctions(0, [move]))
@@ -65,7 +65,7 @@ def ask(state: State, job_id: int = 1, number: int = 1, attempt: int = 1) -> int
     return result.codes[0]
 
 
-def test_an_answer_wakes_the_function_in_its_entry_and_the_second_one_comes_late(
+def test_an_answer_wakes_the_function_at_once_and_a_second_answer_is_refused(
     state: State,
 ) -> None:
     ask(state)
@@ -85,7 +85,7 @@ def test_an_answer_wakes_the_function_in_its_entry_and_the_second_one_comes_late
     assert tell(state, AnswerQuestion(99, b"1", "ann")) == [Rejected.UNKNOWN]
 
 
-def test_it_ends_with_its_time_and_with_its_job(state: State) -> None:
+def test_a_question_ends_with_its_timeout_or_its_job(state: State) -> None:
     for job_id in (1, 2, 3):
         assert ask(state, job_id) == 0
     first, second, third = questions(state).open
@@ -97,7 +97,7 @@ def test_it_ends_with_its_time_and_with_its_job(state: State) -> None:
     assert tell(state, late, after_ms=FOR_MS) == [Rejected.ENDED]
     tell(state, c.FailJobs(1, [c.JobFailure(1, 1, "E", "m", 0)]))
     assert (len(questions(state).open), [*questions(state).ended]) == (0, [second, third, first])
-    # Who has it tried again is asked again.
+    # After a retry, the function asks again.
     tell(state, c.RetryJobs([1]), c.AssignJobs(1, [1]))
     assert ask(state, 1, 1, attempt=2) == 0
     assert len(questions(state).open) == 1
@@ -107,7 +107,7 @@ def test_it_ends_with_its_time_and_with_its_job(state: State) -> None:
     assert not questions(state).open
 
 
-def test_people_are_told_once_whoever_leads(state: State) -> None:
+def test_a_notification_is_sent_only_once(state: State) -> None:
     ask(state)
     (row,) = questions(state).open.values()
     assert [*questions(state).to_notify] == [(row.asked_ms, row.id)]
@@ -125,7 +125,7 @@ def test_people_are_told_once_whoever_leads(state: State) -> None:
     assert not questions(state).to_notify
 
 
-def test_they_are_bounded_and_remembered_for_a_while(
+def test_open_and_ended_questions_are_bounded(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table, "ENDED_MAX", 1)
@@ -136,7 +136,7 @@ def test_they_are_bounded_and_remembered_for_a_while(
     assert [*questions(state).ended] == [second]
 
 
-def test_the_trail_says_who_answered(state: State) -> None:
+def test_the_audit_trail_records_who_answered(state: State) -> None:
     ask(state)
     (question_id,) = questions(state).open
     command = msgspec.msgpack.encode(AnswerQuestion(question_id, b"true", "ann"))

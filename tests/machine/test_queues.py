@@ -1,4 +1,4 @@
-"""Queues and names that are paused: nothing of them begins, whoever still assigns it."""
+"""Tests that the state machine refuses to assign the jobs of a paused queue or task."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_nothing_of_a_paused_queue_or_name_is_assigned() -> None:
     assert tell(state, c.AssignJobs(1, [1, 2, 4])) == [NONE_REFUSED]
 
 
-def test_what_is_said_of_a_queue_stays_until_it_is_taken_back() -> None:
+def test_a_queues_controls_persist_until_they_are_reset() -> None:
     state = raised()
     tell(
         state,
@@ -56,7 +56,7 @@ def test_what_is_said_of_a_queue_stays_until_it_is_taken_back() -> None:
         c.SetControl("queue", "z", None, "", 7),
     )
     since_ms = state.now_ms
-    tell(state, c.SetControl("queue", "q", True, None, 3))  # again: it has been so since before
+    tell(state, c.SetControl("queue", "q", True, None, 3))  # A repeated pause keeps its start time.
     again = snapshot.load([dump(state)])
     assert [*again.tables.controls.rows()] == [
         Control("queue", "q", since_ms, "disk full", 3), Control("queue", "z", 0, "", 7)
@@ -70,7 +70,7 @@ def test_what_is_said_of_a_queue_stays_until_it_is_taken_back() -> None:
     assert len(again.tables.controls) == 1
 
 
-def test_a_pause_that_began_in_a_wrong_time_began_before() -> None:
+def test_setting_time_back_also_moves_the_start_of_a_pause() -> None:
     state = raised()
     right_ms = state.now_ms
     batch = c.Batch(1, right_ms + 90_000, [c.SetControl("task", "mail", True)])
@@ -87,7 +87,7 @@ def test_names_are_bounded(monkeypatch: Any) -> None:
     assert tell(state, c.SetControl("task", "a", False), two[1]) == [DONE, DONE]
 
 
-def test_what_is_said_of_a_tenants_task_holds_for_its_jobs_alone() -> None:
+def test_a_control_of_a_tenants_task_affects_only_that_tenants_jobs() -> None:
     state = raised()
     tell(state, c.RaiseLevel(LEVEL_9), c.SetControl("task", qualified_name("red", "mail"), True))
     tell(state, *(submit(queue, "mail", 2) for queue in ("red.a", "blue.a", "redder", "q")))
@@ -103,7 +103,7 @@ def test_what_is_said_of_a_tenants_task_holds_for_its_jobs_alone() -> None:
     assert state.digest == again.digest
 
 
-def test_before_its_level_it_holds_nobody() -> None:
+def test_a_control_of_a_tenants_task_has_no_effect_below_its_level() -> None:
     state = raised()
     tell(state, c.SetControl("task", qualified_name("red", "mail"), True), submit("red.a", "mail"))
     assert tell(state, c.AssignJobs(1, [1])) == [NONE_REFUSED]

@@ -1,4 +1,4 @@
-"""What functions keep of their steps when their jobs run again, and what is left when they end."""
+"""Tests which steps a durable function keeps when it is retried, and what is left when it ends."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from cluster.machine.state import State
 
 
 class Cluster:
-    """Job 1 runs at worker 1, and may not be retried."""
+    """Job 1 runs on worker 1, and has no automatic retries."""
 
     def __init__(self) -> None:
         self.state = State()
@@ -75,7 +75,7 @@ def send(name: str) -> SendEvent:
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """It has planned, and heard of a payment; then one step failed beside another one."""
+    """A dead function: it saved a plan, received an event, and one of two parallel steps failed."""
     cluster = Cluster()
     cluster.say(Save, Record(b'"plan"', TRIED))
     cluster.say(Save, Record(b'"plan"', COMPLETED, b"7"))
@@ -90,20 +90,20 @@ def cluster() -> Cluster:
     return cluster
 
 
-def test_failed_steps_run_again_and_what_is_known_stays(cluster: Cluster) -> None:
+def test_a_retry_drops_failed_steps_and_keeps_the_others(cluster: Cluster) -> None:
     cluster.tell(c.RetryJobs([1]))
     assert cluster.names == [(b'"plan"', 0), (b'"paid"', 1), (b'"mail"', 2), (b'"end"', 3)]
     assert (cluster.row.restarts, cluster.row.event_positions) == (1, {"paid": 1})
     assert snapshot.load([dump(cluster.state)]).tables.functions.by_job[1] == cluster.row
 
 
-def test_again_from_a_step_keeps_a_beginning(cluster: Cluster) -> None:
+def test_a_retry_from_a_step_keeps_the_steps_before_it(cluster: Cluster) -> None:
     cluster.tell(c.RetryJobs([1], changes=c.JobChanges(b"2"), keeps=5))
     assert cluster.names == [(b'"plan"', 0), (b'"paid"', 1), (b'"book"', 2), (b'"mail"', 2)]
     assert cluster.row.records[2].kind == FAILED, "the function went on from there"
 
 
-def test_an_event_comes_again_to_a_wait_that_is_repeated(cluster: Cluster) -> None:
+def test_a_repeated_wait_receives_the_same_event_again(cluster: Cluster) -> None:
     cluster.tell(c.RetryJobs([1], keeps=2), c.AssignJobs(1, [1]))
     assert cluster.names == [(b'"plan"', 0)]
     cluster.tell(send("paid"))
@@ -112,7 +112,7 @@ def test_an_event_comes_again_to_a_wait_that_is_repeated(cluster: Cluster) -> No
     assert cluster.row.event_positions == {"paid": 1}, "the first one, not the latest"
 
 
-def test_what_was_heard_before_it_began_anew_does_not_come_again() -> None:
+def test_events_received_before_a_renewal_are_not_delivered_again() -> None:
     cluster = Cluster()
     cluster.tell(send("paid"))
     cluster.say(Await, Wait(1, b'"paid"', 0, ("paid",)))
@@ -124,7 +124,7 @@ def test_what_was_heard_before_it_began_anew_does_not_come_again() -> None:
     assert cluster.row.records == ()
 
 
-def test_a_new_payload_forgets_all(cluster: Cluster) -> None:
+def test_a_retry_with_a_new_payload_drops_all_steps(cluster: Cluster) -> None:
     cluster.tell(c.RetryJobs([1], changes=c.JobChanges(b"2")))
     assert (cluster.names, cluster.row.restarts) == ([], 1)
 
@@ -143,7 +143,7 @@ def test_a_new_payload_wakes_a_function_that_waits() -> None:
 
 
 @pytest.mark.parametrize("end", ["completed", "cancelled", "failed"])
-def test_what_ended_jobs_had_saved_is_told_once(end: str) -> None:
+def test_the_steps_of_an_ended_function_are_reported_once(end: str) -> None:
     cluster = Cluster()
     cluster.say(Save, Record(b'"plan"', COMPLETED))
     if end == "failed":

@@ -1,4 +1,4 @@
-"""Stories of jobs, told in `scenarios/*.txt`."""
+"""Runs the state machine's scenarios in `scenarios/*.txt`."""
 
 from __future__ import annotations
 

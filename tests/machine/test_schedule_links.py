@@ -1,4 +1,4 @@
-"""What follows the end of a schedule's run is created in the entry that ends it, once."""
+"""Tests that a schedule's callbacks are created once, in the log entry that ends the run."""
 
 from __future__ import annotations
 
@@ -50,20 +50,20 @@ def running() -> State:
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_the_end_of_a_run_creates_what_follows_it(end: str) -> None:
+def test_the_end_of_a_run_creates_its_callback(end: str) -> None:
     command, follower = ENDS[end]
     state = snapshot.load([dump(running())])  # as a member that was restored meanwhile
     tell(state, command)
-    tell(state, command)  # said again, as by a worker that heard no answer
-    tell(state, c.ReleaseJobs(1, [1], [1]))  # nothing follows a cancelled run that still goes on
+    tell(state, command)  # repeated, as by a worker that got no response
+    tell(state, c.ReleaseJobs(1, [1], [1]))  # A cancelled run's callback waits for this.
     (job,) = state.tables.jobs.values()
     payload = msgspec.json.decode(job.payload)
     assert (job.spec_row.spec.name, payload["job"]["id"]) == (follower, "1")
     assert payload.get("to") == ("ann" if follower == "alert" else None)
-    assert len(state.tables.callbacks) == len(state.tables.dead)  # a letter may live again
+    assert len(state.tables.callbacks) == len(state.tables.dead)  # A dead letter may be retried.
 
 
-def test_a_new_definition_and_a_deletion_concern_later_runs() -> None:
+def test_changing_or_deleting_a_schedule_affects_only_later_runs() -> None:
     state = running()
     tell(state, put(replace=True))
     tell(state, c.TriggerSchedule("s"), c.CancelJobs([2]))

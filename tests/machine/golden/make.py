@@ -1,12 +1,10 @@
-"""Writes the golden log `v13.bin` (entries with a length before each), what it leads to
-(`v13.json`) and a snapshot of its last state. Commands whose bytes `commands.json` does not know
-yet are added to it.
+"""Writes a golden log (`v13.bin`, length-prefixed entries), its expected results (`v13.json`) and a
+snapshot of its last state. It also adds the encodings of new commands to `commands.json`.
 
-Run once per release that appends commands, under the next number: a golden log is never made anew,
-because old journals are not either. `level-4` is what simulated clusters wrote of the first
-release that is still read: they begin at the base level and are raised. `level-8` is what the
-release of that level made of commands at each level from 5 on, at which its operators could hold a
-cluster.
+Run it once for each release that adds commands, with the next number. Never regenerate a golden
+log, because old journals do not change either. `level-4` was written by simulated clusters of the
+oldest supported release, which start at the base level and are then raised. `level-8` was written
+by the release of that level, at each level from 5 on at which operators could hold a cluster.
 
     PYTHONPATH=.:tests/machine python tests/machine/golden/make.py v13 0
 """
@@ -59,8 +57,8 @@ def script(seed: int) -> Script:
 
 
 def start_late(state: State) -> list[bytes]:
-    """Five jobs may start in ten seconds. The second one is late, so that the third may come sooner
-    after it, and the fourth may not. Random moves hardly ever come to that."""
+    """Returns entries that exercise a rate limit of five starts in ten seconds. The second start is
+    late, so the third may follow sooner, but not the fourth. Random moves rarely get there."""
     log = []
 
     def tell(after_ms: int, command: c.Command) -> Result:
@@ -83,7 +81,7 @@ def start_late(state: State) -> list[bytes]:
 
 
 def main(name: str, first_seed: int) -> None:
-    """Several lives, so that each starts from nothing and none is ruled by one long jump."""
+    """Writes several runs, each from an empty state, so that no single time jump dominates."""
     items.READ_AT_ONCE = 2  # lists are short here
     log, ends = bytearray(), []
     for seed in range(first_seed, first_seed + LIVES):
@@ -103,7 +101,7 @@ def main(name: str, first_seed: int) -> None:
         "the last life shows little: give another number"
     )
     (HERE / f"{name}.bin").write_bytes(log)
-    (HERE / f"{name}.snapshot").write_bytes(dump(state))  # of the last life
+    (HERE / f"{name}.snapshot").write_bytes(dump(state))  # of the last run
     (HERE / f"{name}.json").write_text(json.dumps(ends, indent=1) + "\n")
     new = {type(each).__name__: msgspec.msgpack.encode(each).hex() for each in SAMPLES}
     (HERE / "commands.json").write_text(json.dumps(BYTES | new | BYTES, indent=1) + "\n")
