@@ -1,4 +1,4 @@
-"""The actors under test, wired to a replica on a `ScriptedLog`, in virtual time."""
+"""Test rig that wires the leader's actors to a replica on a `ScriptedLog`, in virtual time."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class FakeSink:
         self.events.append(("cancel", attempts))
 
     def send_woken(self, attempts: list[tuple[int, int]]) -> None:
-        """No function here waits."""
+        """Does nothing, because no durable function waits in these tests."""
 
     def send_stop(self, attempts: list[tuple[int, int]]) -> None:
         self.events.append(("stop", attempts))
@@ -88,7 +88,7 @@ class FakeSink:
 
 
 class Rig:
-    """The parts of one node, without edge and disk. Make it inside a running loop."""
+    """The parts of one node, without the API and the disk. Create it inside a running loop."""
 
     def __init__(self, level: int = HIGHEST_LEVEL, on_fatal: Callable[[str], None] = fail) -> None:
         self.clock = SimClock(asyncio.get_running_loop())
@@ -130,8 +130,8 @@ class Rig:
         await self.duties.stopped()
 
     async def stall(self, command: Command | None = None) -> list[asyncio.Future[Result]]:
-        """The log commits no more, and all places in flight are taken: whatever comes has to wait.
-        Returns the answers to come."""
+        """Stops commits and fills the window of in-flight entries, so later proposals must wait.
+        Returns the futures of the stalled proposals."""
         self.log.held = True
         answers = []
         for _ in range(ENTRIES_IN_FLIGHT_MAX):
@@ -143,7 +143,7 @@ class Rig:
     async def submit(
         self, count: int = 1, spec: JobSpec | None = None, run_at_ms: int = 0, deadline_ms: int = 0
     ) -> int:
-        """Returns the first id."""
+        """Submits `count` jobs and returns the id of the first."""
         payloads = [b"null"] * count
         group = JobGroup(spec or JobSpec("work"), payloads, run_at_ms, deadline_ms=deadline_ms)
         result = await self.proposer.propose(SubmitJobs([group]))

@@ -1,4 +1,4 @@
-"""A state and a past to forecast from: two workers with ten slots each, and jobs of a minute."""
+"""A state and a history for forecast tests: two workers with ten slots each, one-minute jobs."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ LANES = (("mail", "send"), ("api", "send"), ("shut", "send"), ("etl", "send"), (
 
 
 def stored(start_ms: int, jobs: int, queue: str = "mail", waited_ms: int = 0) -> EncodedTotals:
-    """An hour of the history in which so many jobs of a minute ended. They came evenly, or if they
-    waited, at its beginning less that time."""
+    """Returns the totals of an hour in which `jobs` one-minute jobs ended. They became due evenly
+    over the hour or, if `waited_ms` is set, all at once that long before it began."""
     total = Total(
         jobs, jobs, jobs * RUN_MS, jobs * waited_ms, RUN_MS, histogram_of([RUN_MS] * jobs)
     )

@@ -1,4 +1,4 @@
-"""The model that forecasts run: it must agree with what arithmetic says."""
+"""Tests the forecast's simulation model against results that can be calculated directly."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ def hours(answer: Answer, queue: str = "mail") -> float:
     ("runs_s", "jobs", "slots", "expected"),
     [
         ((1,), 1_000_000, 40, 6.94),
-        ((45,), 400, 1, 5.0),  # a step and a half each
+        ((45,), 400, 1, 5.0),  # each job lasts one and a half simulation steps
         ((10, 20, 30, 40, 50, 60, 70, 80, 90, 100), 1_000, 3, 5.09),
         ((2_400,), 9, 2, 2.67),  # when the last one starts
     ],
 )
-def test_slots_work_off_what_waits(
+def test_the_time_to_drain_a_backlog_follows_from_slots_and_run_times(
     runs_s: tuple[float, ...], jobs: int, slots: int, expected: float
 ) -> None:
     assert hours(course([kind("mail", *runs_s)], [jobs], slots)) == pytest.approx(expected, 0.03)
@@ -71,8 +71,8 @@ def test_limits_hold_jobs_while_slots_are_free() -> None:
     assert answer.queues["0"].gate_counts["queue_limit"]
 
 
-def test_a_start_that_is_late_for_want_of_a_slot_is_lost_to_a_strict_rate() -> None:
-    """One of ten slots is free every six seconds, and only then the next four seconds begin."""
+def test_a_strict_rate_does_not_catch_up_after_waiting_for_a_slot() -> None:
+    """A slot becomes free every six seconds, and the rate's four seconds start only then."""
     strict, loose = (Limit("queue_limit", ENDLESS, 4_000.0, owed) for owed in (4_000.0, 60_000.0))
     busy = kind("busy", *range(12, 109, 6), priority=6)
     for limit, expected_h in ((strict, 5.0), (loose, 2.0)):
@@ -84,18 +84,18 @@ def test_a_start_that_is_late_for_want_of_a_slot_is_lost_to_a_strict_rate() -> N
     assert hours(alone, "api") == pytest.approx(2.0, 0.02)
 
 
-def test_who_comes_first() -> None:
+def test_age_priority_and_fair_shares_decide_which_queue_drains_first() -> None:
     late = course([kind("a", 1), kind("b", 1)], [500_000, 500_000])
     urgent = course([kind("a", 1), kind("b", 1, priority=9)], [500_000, 500_000])
     shares = [Share(1), Share(3)]
     kinds = [kind("a", 1, share=0), kind("b", 1, share=1)]
     fair = course(kinds, [500_000, 500_000], shares=shares)
-    assert hours(late, "b") == pytest.approx(3.47, 0.02)  # it waited for longer
+    assert hours(late, "b") == pytest.approx(3.47, 0.02)  # its jobs have waited longer
     assert hours(urgent, "a") == pytest.approx(3.47, 0.02)
     assert hours(fair, "b") == pytest.approx(4.63, 0.02)
 
 
-def test_what_runs_keeps_its_slot_and_steps_follow_each_other() -> None:
+def test_a_running_job_keeps_its_slot_and_steps_run_in_sequence() -> None:
     running = [Running(0, 0, HOUR_MS, 1, 0)]
     step = ((0, 1),)
     parts = [Part(jobs=1), Part((0,), step), Part((1,), step), Part((2,), lasts_ms=HOUR_MS)]
@@ -108,7 +108,7 @@ def test_what_runs_keeps_its_slot_and_steps_follow_each_other() -> None:
 def test_attempts_that_are_repeated_take_slots_again() -> None:
     failing = kind("mail", 60, again=0.25)
     assert hours(course([failing], [3_000], 10)) == pytest.approx(3_000 / 0.75 / 600, 0.01)
-    # What is repeated comes after the other queue, which was due before the first attempt failed.
+    # Retries run after the other queue, which was due before the first attempt failed.
     both = course([kind("other", 60), failing], [3_000, 3_000], 10)
     assert hours(both, "other") == pytest.approx(10, 0.01)
     assert hours(both) == pytest.approx((3_000 / 0.75 + 3_000) / 600, 0.01)
@@ -116,7 +116,7 @@ def test_attempts_that_are_repeated_take_slots_again() -> None:
     slow = kind("mail", 600, again=0.5, pause_ms=HOUR_MS)
     answer = course([slow], [0], 10, parts=[Part((), ((0, 2),))])
     assert answer.ended_ms[0] == pytest.approx(2 * HOUR_MS + 3 * 600_000, 0.02)
-    # One that usually fails three times does so this time, too.
+    # A job that fails three times on average is predicted to need four attempts.
     stubborn = kind("mail", 600, again=0.75)
     answer = course([stubborn], [0], 10, parts=[Part((), ((0, 1),))])
     assert answer.ended_ms[0] == pytest.approx(4 * 600_000, 0.05)
@@ -127,18 +127,18 @@ def test_jobs_that_always_take_as_long_end_when_they_are_expected() -> None:
     assert answer.later_ms[0] == pytest.approx(0, abs=1)
 
 
-def test_a_shut_gate_holds_for_ever() -> None:
+def test_a_closed_gate_blocks_jobs_forever() -> None:
     answer = course([kind("mail", 1, gate="queue_paused")], [10])
     assert answer.queues["mail"].empty_ms is None
     assert answer.queues["mail"].waits[-1] == 10
 
 
 def test_the_last_of_many_jobs_is_probably_a_long_one() -> None:
-    # An exponential distribution, of which arithmetic knows the longest of a hundred.
+    # For an exponential distribution, the longest of 100 run times has a closed form.
     runs = [-100 * math.log(1 - (place + 0.5) / 10) for place in range(10)]
     median = -100 * math.log(1 - 0.5 ** (1 / 100))
     assert last_end([StartedJobs(0, 100, runs)], 0.5) == pytest.approx(median, 0.01)
-    # Of others that began earlier nobody is left.
+    # Jobs that started much earlier have all ended and do not affect the result.
     one = last_end([StartedJobs(0, 1, runs)])
     assert last_end([StartedJobs(0, 90, runs), StartedJobs(2_000, 1, runs)]) == pytest.approx(
         2_000 + one, 0.01
@@ -151,7 +151,7 @@ def test_the_last_of_many_jobs_is_probably_a_long_one() -> None:
 
 
 def test_a_step_is_as_long_and_as_uncertain_as_in_reality() -> None:
-    """Two hundred jobs of very different run times take turns on twelve slots; one follows them."""
+    """200 jobs with very different run times share twelve slots, and one job follows them."""
     spread, slots, jobs, last_s, usual = 0.9, 12, 200, 600, NormalDist()
     runs = [120 * math.exp(spread * usual.inv_cdf((each + 0.5) / 64)) for each in range(64)]
     Random(1).shuffle(runs)

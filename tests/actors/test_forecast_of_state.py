@@ -1,4 +1,4 @@
-"""What a forecast makes of a state: every reason to wait, and everything with an end."""
+"""Tests forecasts made from a state: each reason why jobs wait, and when queues and runs end."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_workflow_that_is_being_undone_is_not_said_to_end_now() -> None:
     assert (run.end_ms, run.waits_for) == (None, "it is being undone")
 
 
-def test_what_is_late_would_be_in_time_with_more_slots() -> None:
+def test_a_late_run_reports_how_many_more_slots_it_needs() -> None:
     one, spec = (b"1",), JobSpec("send", "etl", 1)
     steps = (
         StepPlan("all", spec, one, items=b"[1,2,3]"),
@@ -94,7 +94,7 @@ def test_what_is_late_would_be_in_time_with_more_slots() -> None:
     assert run.more_slots == pytest.approx(20, abs=3)
 
 
-def test_workflows_alike_are_told_as_one_that_ends_last() -> None:
+def test_workflows_of_one_name_are_reported_together_with_the_last_end() -> None:
     steps = (StepPlan("one", JobSpec("send", "etl"), (b"1",)),)
     late = SubmitWorkflow("late", steps, timeout_ms=HOUR_MS)
     found = told(state_of(*[SubmitWorkflow("order", steps)] * 240, *[late] * 60))
@@ -106,7 +106,7 @@ def test_workflows_alike_are_told_as_one_that_ends_last() -> None:
 
 
 def test_steps_of_a_daily_workflow_are_not_expected_twice() -> None:
-    """Yesterday, too, 600 jobs came after a quarter of an hour."""
+    """The history also shows 600 jobs arriving at about this time on each of the last two days."""
     hours = [stored(NOW_MS - 49 * HOUR_MS, 1)]
     waited_ms = HOUR_MS - 10 * RUN_MS
     hours += [stored(NOW_MS - day * DAY_MS + HOUR_MS, 600, "etl", waited_ms) for day in (1, 2)]
@@ -122,7 +122,7 @@ def test_steps_of_a_daily_workflow_are_not_expected_twice() -> None:
     assert flow.end_ms == pytest.approx(NOW_MS + 45 * RUN_MS, abs=5 * RUN_MS)
 
 
-def test_only_what_comes_every_day_is_expected() -> None:
+def test_only_arrivals_that_recur_daily_are_expected() -> None:
     days = [stored(NOW_MS - 49 * HOUR_MS, 6)]
     for day, once in ((1, 500), (2, 0)):
         days.append(stored(NOW_MS + (2 - 24 * day) * HOUR_MS, 120))
@@ -139,7 +139,7 @@ def test_only_what_comes_every_day_is_expected() -> None:
 
 def test_a_burst_comes_at_its_time_and_only_once() -> None:
     lane, days = ("mail", "send"), [stored(NOW_MS - 49 * HOUR_MS, 1)]
-    for day in (1, 2):  # two hours after this one came 200, which took two hours
+    for day in (1, 2):  # 200 jobs arrived two hours after this time of day and took two hours
         for hour in (2, 3):
             waited_ms = (hour - 2) * HOUR_MS + 1
             days.append(stored(NOW_MS + (hour - 24 * day) * HOUR_MS + 1, 100, "mail", waited_ms))
@@ -175,8 +175,8 @@ def test_a_task_that_never_ran_matters_only_to_what_ends_after_its_start() -> No
         (20_000, 1_000, []),
     ],
 )
-def test_a_time_that_rests_on_few_runs_says_so(ran: int, long: int, said: list[str]) -> None:
-    """The more their times differ, the more it takes."""
+def test_an_estimate_from_few_runs_has_a_warning(ran: int, long: int, said: list[str]) -> None:
+    """The more the run times vary, the more runs are needed."""
     took_ms = [30 * RUN_MS] * long + [RUN_MS] * (ran - long)
     total = Total(ran, ran, sum(took_ms), 0, max(took_ms), histogram_of(took_ms))
     day = stored(NOW_MS - DAY_MS, ran)._replace(numbers=msgspec.msgpack.encode(total))
@@ -191,7 +191,7 @@ def keyed(state: State, whose: list[str], queue: str = "api") -> None:
     tell(state, jobs(queue, len(whose)), values)
 
 
-def test_each_customer_waits_for_its_own_places() -> None:
+def test_each_customer_waits_for_its_own_limit() -> None:
     state = state_of(
         SetLimit("key", "customer", concurrency=1),
         SetLimit("key", "customer", "slow", rate=rate_of(30, HOUR_MS, 1)),
@@ -199,8 +199,8 @@ def test_each_customer_waits_for_its_own_places() -> None:
     keyed(state, ["ann"] * 300 + ["bob"] * 60 + ["slow"] * 90)
     (api,) = told(state).queues
     assert api.empty_ms == pytest.approx(NOW_MS + 5 * HOUR_MS, abs=0.1 * HOUR_MS)
-    # Far more customers than count on their own, each of whom may start a job in an hour. The slots
-    # take 45 minutes for one of each.
+    # There are far more customers than the model tracks individually, and each may start one job an
+    # hour. The slots need 45 minutes to run one job of each.
     state = state_of(SetLimit("key", "customer", rate=rate_of(1, HOUR_MS, 1)))
     keyed(state, [str(n) for n in range(900)] * 3)
     (api,) = told(state).queues
@@ -209,7 +209,7 @@ def test_each_customer_waits_for_its_own_places() -> None:
 
 @pytest.fixture
 def kinds(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """How many each run of the model had, as its time grows with them."""
+    """Records the number of job kinds in each run of the model, which determines its cost."""
     found, run = list[int](), telling.run
 
     def counted(outlook: Any, *more: Any) -> Any:
@@ -233,7 +233,7 @@ def test_a_thousand_customers_with_costs_share_the_rate_of_one_api(kinds: list[i
     assert max(kinds) <= KEYS_MAX + 1
 
 
-def test_a_small_customer_who_is_paused_does_not_go_with_the_others() -> None:
+def test_a_small_paused_customer_is_not_merged_with_the_others() -> None:
     state = state_of(SetLimit("key", "customer", concurrency=1))
     tell(state, SetLimit("key", "customer", "unpaid", paused=True))
     keyed(state, [*map(str, range(3 * KEYS_MAX))] * 2 + ["unpaid"])
@@ -241,8 +241,8 @@ def test_a_small_customer_who_is_paused_does_not_go_with_the_others() -> None:
     assert (api.empty_ms, api.held_by) == (None, "key_limit")
 
 
-def test_a_small_customer_whose_breaker_is_open_does_not_go_with_the_others() -> None:
-    """One of his jobs runs at a time, where there is room for twenty."""
+def test_a_small_customer_with_an_open_breaker_is_not_merged_with_the_others() -> None:
+    """That customer's jobs run one at a time, although there are twenty slots."""
 
     def empty_ms(broken: str) -> int:
         state = state_of(SetBreaker("key", "customer", broken, True))
@@ -261,7 +261,7 @@ def test_a_lock_for_each_order_holds_up_no_other(kinds: list[int]) -> None:
 
 
 def test_new_jobs_have_the_keys_of_those_that_wait() -> None:
-    """Ann sends thirty jobs an hour and may run one at a time, so they take half of her time."""
+    """Ann submits thirty jobs an hour and may run one at a time, so they use half of her limit."""
     state = state_of(SetLimit("key", "customer", concurrency=1))
     keyed(state, ["ann"] * 120)
     hours = [stored(NOW_MS - n * HOUR_MS, 30, "api") for n in range(49, 0, -1)]
@@ -271,17 +271,17 @@ def test_new_jobs_have_the_keys_of_those_that_wait() -> None:
     assert api.empty_ms == pytest.approx(NOW_MS + 4 * HOUR_MS, abs=0.3 * HOUR_MS)
 
 
-def test_jobs_wait_for_those_before_them() -> None:
+def test_jobs_wait_for_their_dependencies() -> None:
     state = state_of(jobs("mail", 40))
     after = LinkedGroup(JobSpec("send", "etl"), [b"1"] * 40, depends_on=(Dependency(40),))
     tell(state, SubmitLinked([after]))
     found = {each.queue: each for each in told(state).queues}
     assert found["mail"].empty_ms == pytest.approx(NOW_MS + RUN_MS, abs=RUN_MS)
-    # Two minutes for the others, and a minute for the first twenty of these.
+    # Two minutes for the dependencies, and one for the first twenty dependent jobs.
     assert found["etl"].empty_ms == pytest.approx(NOW_MS + 3 * RUN_MS, abs=RUN_MS)
 
 
-def test_who_needs_a_lock_waits_for_it() -> None:
+def test_jobs_that_share_a_lock_run_one_at_a_time() -> None:
     one = LinkedGroup(JobSpec("send", "mail"), [b"1"] * 120, locks=("db",))
     (mail,) = told(state_of(SubmitLinked([one]))).queues
     assert mail.empty_ms == pytest.approx(NOW_MS + 2 * HOUR_MS, abs=0.1 * HOUR_MS)
@@ -295,5 +295,5 @@ def test_less_than_a_day_does_not_tell_how_many_jobs_come() -> None:
             row.run_at_ms = min(row.run_at_ms, NOW_MS - minutes * RUN_MS)
     (mail,) = told(state).queues
     assert "less than a day of history" in mail.unknown[0]
-    (mail,) = told(state_of(jobs("mail", 400))).queues  # they came once
+    (mail,) = told(state_of(jobs("mail", 400))).queues  # a single burst
     assert mail.unknown == []

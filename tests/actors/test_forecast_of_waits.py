@@ -1,4 +1,4 @@
-"""Runs of schedules that submit work and wait for it, on a state and the history that it made."""
+"""Tests forecasts of scheduled runs that submit child jobs and wait for them."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ PART, PART_MS = JobSpec("send", "parts"), 2_000
 
 
 class Nights:
-    """Thirty workers with two slots each, and a run that may take three minutes."""
+    """A cluster with 30 two-slot workers and a daily schedule whose runs may take 3 minutes."""
 
     def __init__(self, store: Store) -> None:
         self.state, self.store, self.now_ms, self.index, self.run = State(), store, NOW_MS, 0, 0
@@ -143,10 +143,10 @@ def took_s(run: RunResult) -> float:
 
 @pytest.mark.parametrize("submit", [keyed, workflow])
 @pytest.mark.parametrize("turns", [None, 0, 20])
-def test_a_run_is_as_late_as_what_it_waits_for(
+def test_a_run_ends_when_its_children_end(
     nights: Nights, submit: Submit, turns: int | None
 ) -> None:
-    """Before it begins, before it has submitted anything, and in the middle."""
+    """Forecasts before the run starts, before it has submitted its children, and midway."""
     nights.ran(submit)
     if turns is not None:
         nights.begin()
@@ -162,7 +162,7 @@ def test_a_run_is_as_late_as_what_it_waits_for(
 @pytest.mark.parametrize("submit", [keyed, workflow])
 @pytest.mark.parametrize("turns", [0, 1, 5])
 def test_a_run_that_only_submits_is_not_late(nights: Nights, submit: Submit, turns: int) -> None:
-    """Whether none, some or all of what the last one submitted has ended."""
+    """This holds whether none, some or all of the previous run's children have ended."""
     nights.begin()
     submit(nights)
     nights.end()
@@ -174,7 +174,7 @@ def test_a_run_that_only_submits_is_not_late(nights: Nights, submit: Submit, tur
     assert (run.in_time, run.guesses) == (True, [])
 
 
-def test_jobs_that_come_one_after_the_other_gain_nothing_by_slots(nights: Nights) -> None:
+def test_sequential_children_gain_nothing_from_more_slots(nights: Nights) -> None:
     def one_by_one(nights: Nights, count: int = 100) -> None:
         for number in range(count):
             keyed(nights, 1, f"{number}-")
@@ -200,7 +200,7 @@ def test_a_function_waits_for_what_it_calls(nights: Nights) -> None:
     assert (run.in_time, run.guesses) == (False, [])
 
 
-def test_a_run_that_went_on_long_after_its_jobs_may_not_wait_for_them(nights: Nights) -> None:
+def test_a_run_that_long_outlasted_its_children_is_only_assumed_to_wait(nights: Nights) -> None:
     nights.ran(keyed, then_ms=60_000)
     run = nights.told()
     assert took_s(run) == pytest.approx(300, abs=10)
@@ -208,14 +208,14 @@ def test_a_run_that_went_on_long_after_its_jobs_may_not_wait_for_them(nights: Ni
     assert nights.told(30).in_time
 
 
-def test_jobs_without_its_key_that_end_with_it_leave_it_open(nights: Nights) -> None:
+def test_unlinked_jobs_that_end_with_a_run_make_its_forecast_uncertain(nights: Nights) -> None:
     nights.ran(keyless)
     run = nights.told()
     assert (run.in_time, run.guesses) == (None, [UNLINKED_CHILDREN_NOTE])
 
 
 @pytest.mark.parametrize("is_deeper", [False, True])
-def test_beside_its_own_jobs_only_theirs_are_in_doubt(nights: Nights, is_deeper: bool) -> None:
+def test_only_grandchildren_make_a_parent_uncertain(nights: Nights, is_deeper: bool) -> None:
     def both(nights: Nights) -> None:
         keyed(nights, 1)
         keys = [f"{nights.run + 1}/a\nsend"] if is_deeper else None
@@ -225,7 +225,7 @@ def test_beside_its_own_jobs_only_theirs_are_in_doubt(nights: Nights, is_deeper:
     assert nights.told().guesses == [UNLINKED_CHILDREN_NOTE] * is_deeper
 
 
-def test_jobs_that_come_anyway_are_none_of_its_business(nights: Nights) -> None:
+def test_jobs_that_also_arrive_outside_a_run_are_not_its_children(nights: Nights) -> None:
     for _ in range(2):
         nights.begin()
         keyless(nights)
@@ -237,7 +237,7 @@ def test_jobs_that_come_anyway_are_none_of_its_business(nights: Nights) -> None:
     assert (run.in_time, run.guesses) == (True, [])
 
 
-def test_runs_that_there_was_no_time_for_say_so(
+def test_runs_that_could_not_be_read_in_time_get_a_note(
     nights: Nights, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nights.ran(keyed)
@@ -245,13 +245,13 @@ def test_runs_that_there_was_no_time_for_say_so(
     assert nights.told().guesses == [UNREAD_NOTE]
 
 
-def test_runs_that_never_completed_do_not_tell_how_long_one_takes(nights: Nights) -> None:
+def test_a_schedule_that_never_completed_a_run_gets_a_note(nights: Nights) -> None:
     nights.tell(TriggerSchedule("night"))
     nights.tell(after_ms=HOUR_MS)
     assert nights.told().guesses == [NEVER_COMPLETED_NOTE]
 
 
-def test_who_sees_only_the_queue_of_the_run_is_told_its_end(nights: Nights) -> None:
+def test_a_viewer_of_only_the_runs_queue_gets_its_forecast(nights: Nights) -> None:
     nights.ran(keyed)
     run = nights.told(viewer=Viewer(QueueSet(frozenset(["night"]), ())))
     assert run.in_time
@@ -261,5 +261,5 @@ def test_who_sees_only_the_queue_of_the_run_is_told_its_end(nights: Nights) -> N
     ("key", "maker"),
     [("17", 17), ("17/a\nsend", 17), ("red.q\x1f17-a\nsend", 17), ("17a", 0), ("a/17", 0), ("", 0)],
 )
-def test_a_key_that_begins_with_the_id_of_a_job_is_that_of_its_work(key: str, maker: int) -> None:
+def test_the_parent_id_is_read_from_the_start_of_a_key(key: str, maker: int) -> None:
     assert parent_id_of(key) == maker

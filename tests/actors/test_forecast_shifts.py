@@ -1,4 +1,4 @@
-"""Workers who come and go by the hour, as a forecast expects them."""
+"""Tests that forecasts expect the number of workers to follow its daily pattern."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ ALL = ("*",)
 
 
 def days(*evenings: int) -> list[WorkerCount]:
-    """At 18:00 of each day, with the last one first, so many stay; from six in the morning on there
-    are two. It is noon."""
+    """Returns worker counts for past days. Now is noon. Two workers run from 06:00, and `evenings`
+    gives the number that stay after 18:00, starting with the most recent day."""
     found = []
     for day, stay in enumerate(evenings, 1):
         found += [
@@ -37,7 +37,7 @@ def days(*evenings: int) -> list[WorkerCount]:
 def test_workers_come_and_go_as_on_the_last_two_days() -> None:
     shift = PoolSizePredictor(days(1, 1), NOW_MS).predict(ALL, 2, DAY_MS)
     assert shift == (((6 * HOUR_MS, 1), (18 * HOUR_MS, 2)), None)
-    # Today twice as many are there, and so it is taken to stay.
+    # Today there are twice as many workers, so the predicted counts are doubled.
     assert PoolSizePredictor(days(1, 1), NOW_MS).predict(ALL, 4, 12 * HOUR_MS).changes == (
         (6 * HOUR_MS, 2),
     )
@@ -48,7 +48,7 @@ def test_workers_come_and_go_as_on_the_last_two_days() -> None:
     assert PoolSizePredictor(days(0, 1)[-2:], NOW_MS).predict(ALL, 2, 12 * HOUR_MS) == ((), None)
 
 
-def test_what_waits_ends_later_when_workers_go_home() -> None:
+def test_a_backlog_drains_later_if_workers_leave_in_the_evening() -> None:
     # 20 slots do 1,200 jobs in each of six hours, 10 slots half as many.
     def empty_h(past: HistoryInput, **more: object) -> float | None:
         state = state_of(jobs("mail", 8_400))
@@ -59,13 +59,13 @@ def test_what_waits_ends_later_when_workers_go_home() -> None:
 
     assert empty_h(PAST) == pytest.approx(7, 0.02)
     assert empty_h(PAST._replace(worker_counts=days(1, 1))) == pytest.approx(8, 0.02)
-    # nobody knows
+    # The two days disagree, so no change is predicted.
     assert empty_h(PAST._replace(worker_counts=days(0, 1))) == pytest.approx(7, 0.02)
     told = empty_h(PAST._replace(worker_counts=days(1, 1)), wanted=(RequestedSize("", 2),))
-    assert told == pytest.approx(7, 0.02)  # who says a number means it
+    assert told == pytest.approx(7, 0.02)  # a requested pool size overrides the prediction
 
 
-def test_who_left_is_expected_back() -> None:
+def test_absent_workers_are_expected_back_at_their_usual_time() -> None:
     state = state_of(jobs("mail", 1_200))
     for worker in [*state.tables.workers]:
         tell(state, RemoveWorker(worker))

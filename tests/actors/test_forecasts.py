@@ -1,4 +1,4 @@
-"""Who may ask while another forecast is made, and what becomes of one that nobody wants."""
+"""Tests the forked forecast process: concurrent requests, cancellation, limits and caching."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ONE, OTHER = ForecastParameters(1), ForecastParameters(2)
 
 
 class Node:
-    """Raft and history in one, and the children that were begun."""
+    """Stands in for both `RaftState` and `History`, and records the forked child processes."""
 
     now_ms = 1
 
@@ -46,7 +46,7 @@ class Node:
         monkeypatch.setattr(os, "fork", noted)
 
     async def before_fork(self) -> None:
-        """No entry is booked in part."""
+        """Returns immediately, because no entry is ever partly applied here."""
 
     async def search(self, look: Callable[..., object]) -> HistoryInput:
         return HistoryInput([], [], {})
@@ -60,7 +60,7 @@ def for_ever(*_: object) -> Any:
     signal.pause()
 
 
-async def test_a_forecast_ends_with_the_last_who_wants_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_forecast_ends_when_its_last_caller_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forked_forecast_runner, "forecast", for_ever)
     node = Node(monkeypatch)
     first, second = node.ask(ONE), node.ask(ONE)
@@ -69,10 +69,10 @@ async def test_a_forecast_ends_with_the_last_who_wants_it(monkeypatch: pytest.Mo
         await node.ask(OTHER)
     first.cancel()
     await asyncio.wait([first])
-    os.kill(node.children[0], 0)  # it is there
+    os.kill(node.children[0], 0)  # the child is still alive
     second.cancel()
     await asyncio.wait([second])
-    while True:  # until its thread has heard of its end
+    while True:  # until the waiting thread has reaped the child
         try:
             os.kill(node.children[0], 0)
         except ProcessLookupError:
@@ -83,21 +83,21 @@ async def test_a_forecast_ends_with_the_last_who_wants_it(monkeypatch: pytest.Mo
     assert (await node.ask(OTHER)).horizon_ms == 2
 
 
-async def test_one_that_takes_too_long_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_forecast_that_takes_too_long_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forked_forecast_runner, "forecast", for_ever)
     monkeypatch.setattr(forked_forecast_runner, "TIME_S", 0.6)
     with pytest.raises(ForecastError, match="longer than 1 second"):
         await Node(monkeypatch).ask(ONE)
 
 
-async def test_one_that_takes_too_much_memory_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_forecast_that_needs_too_much_memory_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forked_forecast_runner, "forecast", lambda *_: bytes(1 << 30))
     with pytest.raises(ForecastError, match="MemoryError"):
         await Node(monkeypatch).ask(ONE)
 
 
 @pytest.mark.parametrize(("times", "made"), [(0, 2), (1_000_000, 1)])
-async def test_what_was_quickly_made_is_soon_made_anew(
+async def test_a_result_is_cached_for_a_multiple_of_its_computing_time(
     monkeypatch: pytest.MonkeyPatch, times: int, made: int
 ) -> None:
     monkeypatch.setattr(forked_forecast_runner, "KEPT_TIMES", times)

@@ -1,4 +1,4 @@
-"""What only the leader counts and shows."""
+"""Tests the metrics that only the leader counts and exports."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cluster.projections.metrics import Metrics
 
 
 class Node:
-    """A state, and what is projected of it."""
+    """A state with its ready queues and metrics."""
 
     def __init__(self, folder: Path, *, leads: bool = True) -> None:
         self.state, self.ready, self.now_ms, self.leads = State(), ReadyQueues(), 1_000, leads
@@ -57,7 +57,7 @@ def test_a_job_is_counted_by_the_node_that_leads_when_it_ends(tmp_path: Path) ->
     assert new.lines("quorate_jobs_ended_total") == [name % "failed", name % "cancelled"]
 
 
-def test_names_made_up_per_job_are_counted_together(
+def test_series_beyond_the_cardinality_limit_are_counted_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader_metrics, "TASKS_MAX", 1)
@@ -80,7 +80,7 @@ def test_the_leader_tells_how_long_the_oldest_ready_job_waits(tmp_path: Path) ->
     assert len(node.lines("quorate_disk_free_bytes")) == 1
 
 
-def test_a_schedule_tells_its_last_success_and_one_that_only_fails_says_so(tmp_path: Path) -> None:
+def test_the_last_success_of_a_schedule_is_zero_if_it_has_only_failed(tmp_path: Path) -> None:
     node = Node(tmp_path)
     for name in ("good", "bad", "new"):
         node.tell(c.PutSchedule(name, JobSpec("mail"), b"", "", 60_000, 100_000))

@@ -1,4 +1,4 @@
-"""Whatever carries what jobs say into the log is known to the one who encrypts it."""
+"""Tests that the sealer encrypts the job data of every command, and that envelopes decrypt."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ SAYING = {
     "payload", "payloads", "output", "outputs", "log", "logs", "error_message", "states", "texts",
     "items", "opening",
 }  # fmt: skip
-# Messages to people.
+# These carry notifications for people.
 OF_THE_CLUSTER = {MoveIncident, AcknowledgeIncident, EscalateIncident, TellQuestion}
 SEARCHED = {NoteJobs}  # lists find jobs by these texts
-# Their results are called values, and what templates say content.
+# These call their results `value`, or their template data `content`.
 OTHERS = {AdvanceFunctions, AnswerQuestion, StoreTemplate}
 # These carry definitions of jobs, secrets and messages.
 OTHERS |= {PutRule, PutHook, PutCheckin, HearCheckin, SetChannel, PutDeclaration}
 
 
 def fields(kind: Any, seen: set[type]) -> Iterator[str]:
-    """The names of all fields of a command, and of what is inside of it."""
+    """Yields the names of all fields of a command, including those of nested types."""
     if isinstance(kind, msgspec.inspect.StructType):
         if kind.cls in seen:
             return
@@ -48,7 +48,7 @@ def fields(kind: Any, seen: set[type]) -> Iterator[str]:
             yield from fields(inner, seen)
 
 
-def test_no_command_carries_what_jobs_say_past_the_encryption() -> None:
+def test_every_command_with_job_data_has_a_seal_method() -> None:
     saying = {
         command
         for command in get_args(Command)
@@ -57,7 +57,7 @@ def test_no_command_carries_what_jobs_say_past_the_encryption() -> None:
     assert saying - OF_THE_CLUSTER - SEARCHED | OTHERS == set(_SEAL_METHODS)
 
 
-def test_what_the_machine_puts_together_is_json_closed_and_open() -> None:
+def test_concatenated_envelopes_are_valid_json_before_and_after_decryption() -> None:
     envelopes = Envelopes("red", b"k" * 64)
     texts = envelopes.parts([b'{"a":', b',"b":', b"}"])
     closed = texts[0] + envelopes.value(b'[1,"x"]') + texts[1] + b"null" + texts[2]
@@ -79,8 +79,8 @@ def test_what_the_machine_puts_together_is_json_closed_and_open() -> None:
     )
 
 
-def test_what_looks_like_a_box_in_what_was_in_one_stays_text() -> None:
-    """An answer that one node passes on to another is opened by both."""
+def test_plaintext_that_looks_like_an_envelope_is_not_decrypted_again() -> None:
+    """A response that one node forwards to another is decrypted by both."""
     envelopes = Envelopes("red", b"k" * 64)
     said = msgspec.json.encode(envelopes.text("hidden"))
     once = decrypt_envelopes(envelopes.value(said), lambda _: envelopes)
@@ -88,7 +88,7 @@ def test_what_looks_like_a_box_in_what_was_in_one_stays_text() -> None:
     assert msgspec.json.decode(once) == msgspec.json.decode(said)
 
 
-def test_the_payload_of_a_job_to_follow_can_be_shown_before_anything_is_added_to_it() -> None:
+def test_the_opening_of_a_callback_payload_can_be_decrypted_alone() -> None:
     envelopes = Envelopes("red", bytes(64))
     shown = envelopes.opening(b'{"to":"a",').removesuffix(b",") + b"}"
     assert msgspec.json.decode(decrypt_envelopes(b"[%b,1]" % shown, lambda tenant: envelopes)) == [

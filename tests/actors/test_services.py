@@ -1,4 +1,4 @@
-"""DeadLetterPruner, waiters, the live board and the ready queues' upkeep."""
+"""Tests the dead letter pruner, job waiters, live job output and followers' ready queues."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DOOMED = JobSpec("work", max_retries=0)
 
 
 async def kill(rig: Rig, count: int) -> int:
-    """Let `count` jobs die; returns the first id."""
+    """Turns `count` new jobs into dead letters and returns the first id."""
     worker_id, sink = await rig.worker(count)
     first = await rig.submit(count, DOOMED)
     await asyncio.sleep(0.05)
@@ -28,7 +28,7 @@ async def kill(rig: Rig, count: int) -> int:
 
 
 @virtual
-async def test_the_oldest_dead_letters_leave_beyond_the_bound() -> None:
+async def test_the_oldest_dead_letters_beyond_the_limit_are_purged() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher, DeadLetterPruner(rig.raft, rig.proposer, 3)])
     first = await kill(rig, 5)
@@ -70,7 +70,7 @@ async def test_waiting_ends_when_time_is_up_and_leaves_nothing_behind() -> None:
 
 
 @virtual
-async def test_who_waits_for_a_jobs_next_life_is_not_forgotten_with_the_last() -> None:
+async def test_a_waiter_of_a_retried_job_is_not_woken_by_its_earlier_failure() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     worker_id, _ = await rig.worker(1)
@@ -83,7 +83,7 @@ async def test_who_waits_for_a_jobs_next_life_is_not_forgotten_with_the_last() -
     await asyncio.sleep(0.01)
     rig.proposer.propose(RetryJobs([job_id]))
     await asyncio.sleep(0.01)
-    rig.log.commit(2)  # it dies and lives again before anybody runs
+    rig.log.commit(2)  # the job fails and is retried before any waiter runs
     second = asyncio.ensure_future(rig.waiters.finished(job_id, 10))
     rig.log.release()
     await dying

@@ -1,4 +1,4 @@
-"""Long calculations on the loop, in slices."""
+"""Tests `Slices`, which splits a long computation so that the event loop stays responsive."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cluster.actors.time_slicing import SLICE_MS, Slices
 from cluster.clock import ManualClock
 
 
-async def test_the_time_of_others_is_not_that_of_the_calculation() -> None:
+async def test_time_spent_in_other_tasks_does_not_count_as_work() -> None:
     clock = ManualClock()
     slices = Slices(clock)
 

@@ -1,4 +1,4 @@
-"""Actors and their supervisor: bounds, restarts, giving up, stopping."""
+"""Tests actors and their supervisor: mailbox limits, restarts, giving up and stopping."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cluster.actors.supervisor import RESTARTS_MAX, WINDOW_S, Supervisor
 
 
 class Recorder(Actor):
-    """Notes what it gets; "crash" raises."""
+    """Records its messages, and raises an exception on the message "crash"."""
 
     name = "recorder"
     mailbox_max = 5

@@ -1,4 +1,4 @@
-"""A node behind its acceptor, and connections that write bytes."""
+"""Test rig: a node behind its fast connection acceptor, and raw TCP clients for it."""
 
 from __future__ import annotations
 

@@ -21,14 +21,14 @@ __all__ = ["NOW_MS", "Answer", "Api", "FakeWorker", "ScriptedNode", "serving", "
 
 
 async def until(predicate: Callable[[], object]) -> None:
-    """Let the loop run until the predicate holds; an error after five seconds."""
+    """Runs the event loop until `predicate` holds. Raises TimeoutError after 60 seconds."""
     async with asyncio.timeout(60):
         while not predicate():  # noqa: ASYNC110  (nobody signals what tests look at)
             await asyncio.sleep(0)
 
 
 class Answer(NamedTuple):
-    """A complete answer."""
+    """An HTTP response whose body has been read."""
 
     status: int
     headers: Any
@@ -40,7 +40,7 @@ class Answer(NamedTuple):
 
     @property
     def code(self) -> str:
-        """Of the problem; its shape is checked, too."""
+        """Checks that the body is a well-formed problem document, and returns its code."""
         assert self.headers["Content-Type"] == "application/problem+json", self
         problem = self.json
         assert problem["status"] == self.status
@@ -64,7 +64,7 @@ class Api:
     async def __call__(
         self, method: str, path: str, body: Any = None, *, type: str = "", **headers: str
     ) -> Answer:
-        """`body`: bytes as they are, anything else as JSON. Headers with `_` for `-`."""
+        """Sends `body` as is if it is bytes, else as JSON. `_` in a header name becomes `-`."""
         sent = {name.replace("_", "-"): value for name, value in headers.items()}
         if body is not None and not isinstance(body, bytes):
             body = msgspec.json.encode(body)
@@ -72,7 +72,7 @@ class Api:
             sent["Content-Type"] = type
         elif body is not None:
             sent["Content-Type"] = "application/json"
-        url = self.client.make_url(path)  # the test client itself would keep every answer
+        url = self.client.make_url(path)  # the test client's own methods keep every response
         async with self.client.session.request(method, url, data=body, headers=sent) as answer:
             return Answer(answer.status, answer.headers, await answer.read())
 
@@ -89,7 +89,7 @@ class Api:
         return str(answer.json["job_id"])
 
     async def worker(self, slots: int = 100, **offer: Any) -> FakeWorker:
-        """A worker that does nothing by itself but take what it is given."""
+        """Registers a passive worker that only collects the jobs that it is sent."""
         worker = FakeWorker()
         spec = WorkerSpec(
             "fake", slots, offer.get("queues", ("default",)), offer.get("tasks", ("t",)),
@@ -100,7 +100,7 @@ class Api:
         return worker
 
     async def bury(self, **fields: Any) -> str:
-        """A job that has failed for good."""
+        """Submits a job, fails it permanently and returns its id."""
         job_id = int(await self.submit(max_retries=0, **fields))
         worker = await self.worker()
         assert job_id in [job.job_id for job in await worker.take()]
@@ -125,7 +125,7 @@ class FakeWorker:
         self.cancelled += attempts
 
     def send_woken(self, attempts: list[tuple[int, int]]) -> None:
-        """No function here waits."""
+        """Does nothing, because no durable function waits in these tests."""
 
     def send_stop(self, attempts: list[tuple[int, int]]) -> None:
         self.cancelled += attempts
@@ -143,7 +143,7 @@ class FakeWorker:
 
 @asynccontextmanager
 async def serving(folder: Path, **settings: Any) -> AsyncIterator[Api]:
-    """A node that leads, and a client of it."""
+    """Yields a client of a new node that is the leader."""
     node = ScriptedNode(folder, **settings)
     async with TestClient(TestServer(node.app)) as client:
         yield Api(node, client)

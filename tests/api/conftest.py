@@ -34,7 +34,7 @@ def one_document(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Api]:
-    """A node that leads, and a client of it."""
+    """Yields a client of a new node that is the leader."""
     async with serving(tmp_path) as served:
         yield served
 
@@ -46,7 +46,7 @@ def node(api: Api) -> ScriptedNode:
 
 @pytest.fixture
 async def pair(tmp_path):
-    """`(leader, follower)`; the follower's own state stays empty, so one sees who answered."""
+    """Yields `(leader, follower)`. The follower's state stays empty, which shows who answered."""
     key = f"default={'cd' * 32}"
     async with (
         serving(tmp_path / "a", encryption_key=key) as leader,

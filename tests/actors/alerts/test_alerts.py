@@ -1,4 +1,4 @@
-"""Alerts tell people once when they fire and once when they are over."""
+"""Tests that an alert sends one notification when it fires and one when it is resolved."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SECRET = "whsec_" + base64.b64encode(KEY).decode()
 
 
 class Receiver:
-    """What people would read, in the order in which it came."""
+    """A webhook receiver that checks signatures and queues the notifications that it accepts."""
 
     def __init__(self) -> None:
         self.got: asyncio.Queue[tuple[dict[str, str], Any]] = asyncio.Queue()
@@ -63,7 +63,7 @@ async def receiver() -> AsyncIterator[tuple[Receiver, str]]:
 
 @asynccontextmanager
 async def cluster(folder: Path, **settings: Any) -> AsyncIterator[Client]:
-    """One that may use what its release knows."""
+    """Yields a client of a one-node cluster that runs at the highest feature level."""
     async with local_node(folder, **settings) as url, Client(url) as client:
         await client.upgrade()
         yield client
@@ -74,8 +74,8 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
 
 
-async def test_an_alert_tells_when_it_fires_and_when_it_is_over(tmp_path: Path) -> None:
-    """Also while everything is paused and the cluster takes no new jobs."""
+async def test_an_alert_notifies_when_it_fires_and_when_it_resolves(tmp_path: Path) -> None:
+    """Notifications are sent even while all queues are paused and new jobs are rejected."""
     async with receiver() as (people, place), cluster(tmp_path) as client:
         people.answers = [503, 200]  # the first try fails
         await client.channels.set("ops", "webhook", url=f"{place}hook", secret=SECRET)
@@ -124,10 +124,10 @@ async def test_each_schedule_that_fails_is_an_incident(tmp_path: Path) -> None:
             "nobody started it before expires_at (job 1)\n&lt;!channel&gt;"
         )
         assert "schedule b): the last run failed" in texts[1]
-        assert texts[0].endswith("/#schedules?schedule=a")  # where one sees more
+        assert texts[0].endswith("/#schedules?schedule=a")  # a link to the dashboard
 
 
-async def test_an_undo_that_fails_for_good_is_an_incident_until_somebody_sees_to_it(
+async def test_a_permanently_failed_undo_is_an_incident_until_its_dead_letter_is_purged(
     tmp_path: Path,
 ) -> None:
     app = Scheduler()
@@ -156,7 +156,7 @@ async def test_an_undo_that_fails_for_good_is_an_incident_until_somebody_sees_to
         assert (await people.next())["type"] == "alert.over"
 
 
-async def test_many_at_a_time_are_one_message(tmp_path: Path) -> None:
+async def test_simultaneous_incidents_share_one_message(tmp_path: Path) -> None:
     async with receiver() as (people, place), cluster(tmp_path) as client:
         await client.channels.set("ops", "webhook", url=f"{place}hook")
         jobs = [await client.submit("send", queue=f"q{n}") for n in range(8)]
@@ -174,11 +174,11 @@ async def test_many_at_a_time_are_one_message(tmp_path: Path) -> None:
             "; the same applies to the 7 others that were reported with it"
         )
         while (await client.alerts.get("full")).open:
-            pass  # each answer takes a moment
+            pass  # each request paces the loop
         assert people.got.empty()
 
 
-async def test_a_channel_is_tested_and_says_what_is_wrong(tmp_path: Path) -> None:
+async def test_a_channel_test_reports_delivery_or_the_error(tmp_path: Path) -> None:
     async with receiver() as (people, place), cluster(tmp_path) as client:
         await client.channels.set("pager", "pagerduty", url=f"{place}pager", secret="r" * 32)
         assert (await client.channels.test("pager")).delivered
@@ -194,7 +194,7 @@ async def test_a_channel_is_tested_and_says_what_is_wrong(tmp_path: Path) -> Non
         assert b"/pager" not in shown
 
 
-async def test_no_message_goes_where_none_may(tmp_path: Path) -> None:
+async def test_a_channel_outside_the_allowed_addresses_gets_nothing(tmp_path: Path) -> None:
     async with (
         receiver() as (people, place),
         cluster(tmp_path, alerts_to="10.0.0.0/8") as client,
@@ -238,7 +238,7 @@ async def test_what_makes_no_sense_is_refused(tmp_path: Path) -> None:
 
 
 async def fail(client: Client, name: str) -> None:
-    """A job of this name that fails for good."""
+    """Submits a job of the task `name` and fails it permanently."""
     job = await client.submit(name, max_retries=0)
     call = client.transport.json
     worker = await call("POST", "/v1/workers", {"tasks": [name], "queues": ["default"]})
@@ -283,7 +283,7 @@ async def test_a_tenant_has_alerts_and_channels_of_its_own(tmp_path: Path) -> No
                     await fail(client, "charge")
                 data = (await people.next())["data"]
                 assert (data["alert"], data["task"]) == ("broken", "charge")
-                assert data["text"].startswith("1 job failed")  # and not that of the cluster
+                assert data["text"].startswith("1 job failed")  # the admin's job is not counted
                 assert {each.name: each.task for each in await red.alerts.list()} == {
                     "broken": "charge", "slow": None
                 }  # fmt: skip
@@ -292,11 +292,11 @@ async def test_a_tenant_has_alerts_and_channels_of_its_own(tmp_path: Path) -> No
                 for watched in ("utilisation", "waiting"):
                     with pytest.raises(ValidationError):
                         await red.alerts.set("x", watched, 1)
-                assert people.got.empty()  # nothing of blue's jobs
+                assert people.got.empty()  # blue's jobs fired no alert
 
 
-async def test_a_check_in_that_stays_away_is_told(tmp_path: Path) -> None:
-    """And so is one that fails, until it has run again."""
+async def test_a_missed_or_failed_check_in_fires_an_alert(tmp_path: Path) -> None:
+    """The incident of a failed check-in is resolved by its next successful run."""
     async with receiver() as (people, place), cluster(tmp_path) as client, ClientSession() as web:
         await client.channels.set("ops", "webhook", url=f"{place}hook", secret=SECRET)
         view = await client.checkins.set("backup", every_seconds=3600)

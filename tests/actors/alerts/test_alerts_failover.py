@@ -1,4 +1,4 @@
-"""Leaders come and go while something is wrong, and people are told once."""
+"""Tests that an alert's notifications are not duplicated or lost when the leader changes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.e2e
 PATIENT = {"heartbeat_ms": 300, "election_min_ms": 3_000, "election_max_ms": 6_000}
 
 
-async def test_people_are_told_once_however_often_the_leader_changes(
+async def test_each_notification_is_created_once_across_leader_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.1)

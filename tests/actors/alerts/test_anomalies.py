@@ -108,7 +108,7 @@ async def test_a_node_alerts_on_a_slow_task_and_a_failing_one(
 
 
 class Fleet:
-    """Workers that come and go, one second apart."""
+    """A state in which workers join and leave. Each batch advances the time by one second."""
 
     def __init__(self) -> None:
         self.state = State()

@@ -1,4 +1,4 @@
-"""Messages arrive once and in their order, whatever the receivers do."""
+"""Tests that notifications arrive once and in order, even if receivers fail or are slow."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def cluster(folder: Path | None = None, **settings: Any) -> AsyncIterator[
 
 
 async def ended(client: Client) -> list[Any]:
-    """The results of all messages of the only incident, once it is over."""
+    """Returns the results of the notification jobs of the only incident, which must be over."""
     (incident,) = [each async for each in client.alerts.incidents()]
     assert incident.over_at is not None
     return [await client.handle(each).result(20) for each in incident.job_ids]
@@ -68,12 +68,12 @@ async def test_an_incident_that_ends_while_pagerduty_is_throttled_pages_nobody()
 
 
 async def fire(client: Client, *notify: str) -> str:
-    """An incident of a queue with one job; its id."""
+    """Makes an alert fire by submitting a job that no worker takes. Returns the job's id."""
     await client.alerts.set("full", "waiting", 1, queue="q", notify=notify, quiet=0)
     return (await client.submit("nobody takes it", queue="q")).id
 
 
-async def test_clusters_that_share_a_key_are_apart() -> None:
+async def test_clusters_that_share_a_routing_key_page_separately() -> None:
     pager = PagerDuty()
     async with receiving(pager=pager) as place:
         for _ in range(2):
@@ -86,7 +86,7 @@ async def test_clusters_that_share_a_key_are_apart() -> None:
         assert len(pager.pages) == 2
 
 
-async def test_a_test_of_pagerduty_is_over_and_the_next_one_pages_again() -> None:
+async def test_a_pagerduty_channel_test_resolves_itself_and_can_page_again() -> None:
     pager = PagerDuty()
     async with receiving(pager=pager) as place, cluster() as client:
         await client.channels.set("ops", "pagerduty", url=f"{place}pager", secret=ROUTING_KEY)
@@ -96,8 +96,8 @@ async def test_a_test_of_pagerduty_is_over_and_the_next_one_pages_again() -> Non
         assert len(pager.pages) == 2
 
 
-async def test_who_heard_that_it_began_hears_that_it_is_over() -> None:
-    """Though the alert tells somebody else by now."""
+async def test_a_channel_that_was_notified_of_firing_also_gets_the_resolution() -> None:
+    """This holds even if the channel has since been removed from the alert."""
     pager, hook = PagerDuty(), Hook()
     async with receiving(pager=pager, hook=hook) as place, cluster() as client:
         await client.channels.set("old", "pagerduty", url=f"{place}pager", secret=ROUTING_KEY)
@@ -112,8 +112,8 @@ async def test_who_heard_that_it_began_hears_that_it_is_over() -> None:
         assert pager.open == set()
 
 
-async def test_pagerduty_hears_of_an_alert_that_is_deleted() -> None:
-    """It would page for ever; people are told nothing."""
+async def test_deleting_an_alert_resolves_its_pagerduty_incident() -> None:
+    """Otherwise PagerDuty would page forever. The webhook channel gets no notification."""
     pager, hook = PagerDuty(), Hook()
     async with receiving(pager=pager, hook=hook) as place, cluster() as client:
         await client.channels.set("pager", "pagerduty", url=f"{place}pager", secret=ROUTING_KEY)
@@ -137,7 +137,7 @@ async def test_each_receiver_of_a_mail_gets_it_once() -> None:
         )  # fmt: skip
         job_id = await fire(client, "ops")
         while not (found := [each async for each in client.alerts.incidents()]):
-            pass  # each answer takes a moment
+            pass  # each request paces the loop
         message = found[0].job_ids[0]
         assert await client.handle(message).result(20) == "the mail server accepted the message"
         assert [each.receivers for each in server.mails] == [[each] for each in receivers]
@@ -165,7 +165,7 @@ async def test_a_silent_mail_server_keeps_no_other_channel_waiting() -> None:
         assert (await hook.next())["type"] == "alert.over"
 
 
-async def test_who_says_when_to_ask_again_is_asked_then(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_retry_after_header_overrides_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     late = replace(telling.MESSAGE, retry=RetrySpec("fixed", 3_600_000, 3_600_000, jitter=False))
     monkeypatch.setattr(telling, "MESSAGE", late)
     hook = Hook()
@@ -180,7 +180,7 @@ async def warnings(client: Client) -> list[str]:
     return list((await client.transport.json("GET", "/v1/cluster"))["warnings"])
 
 
-async def test_a_broken_channel_is_seen() -> None:
+async def test_a_broken_channel_is_reported_in_its_state_and_the_warnings() -> None:
     hook = Hook()
     async with receiving(hook=hook) as place, cluster() as client:
         await client.channels.set("ops", "webhook", url=f"{place}hook")
@@ -191,14 +191,14 @@ async def test_a_broken_channel_is_seen() -> None:
         hook.answers = [404] * 1_000
         await fire(client, "ops")
         while (await client.channels.list())[0].state == "untried":
-            pass  # each answer takes a moment
+            pass  # each request paces the loop
         (view,) = await client.channels.list()
         assert (view.state, view.error) == (
             "broken",
             "the receiver answered with HTTP status 404: no",
         )
         assert "alerts have not reached ops since" in (await warnings(client))[-1]
-        hook.answers.clear()  # somebody has mended it
+        hook.answers.clear()  # the receiver works again
         assert (await hook.next())["type"] == "alert.firing"
         while (await client.channels.list())[0].state == "broken":
             pass
@@ -214,7 +214,7 @@ async def _turns() -> None:
         await asyncio.sleep(0)
 
 
-async def test_what_waits_behind_a_failure_is_put_off_with_it(
+async def test_notifications_queued_behind_a_failed_one_are_deferred(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(lanes, "LANE_MAX", 3)
@@ -236,7 +236,7 @@ async def test_what_waits_behind_a_failure_is_put_off_with_it(
     await found.add({"slow": [_job(n) for n in range(1, 6)], "ops": [_job(6)]})
     await began.wait()
     assert seen == [1, 6]
-    assert off == {4: "None", 5: "None"}  # no room
+    assert off == {4: "None", 5: "None"}  # the lane is full
     answer.set()
     await _turns()
     assert off == {4: "None", 5: "None", 2: "down", 3: "down"}
@@ -245,8 +245,8 @@ async def test_what_waits_behind_a_failure_is_put_off_with_it(
     assert seen == [1, 6, 7]
 
 
-async def test_what_a_receiver_repeats_of_an_address_stays_secret() -> None:
-    """What is wrong with a channel is read by many, also without a key."""
+async def test_secrets_that_a_receiver_echoes_are_redacted() -> None:
+    """Many users can read a channel's error, even without an API key."""
     hook = Hook()
     async with receiving(hook=hook) as place, cluster() as client:
         hook.answers, hook.repeats = [404, 404], True

@@ -1,4 +1,4 @@
-"""An incident that nobody acknowledges escalates once, whichever node leads."""
+"""Tests that an unacknowledged incident escalates once, even if the leader changes."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ async def test_an_incident_escalates_only_while_its_condition_holds() -> None:
     assert await site.after(1) == [("escalated", "red.pager")]
 
 
-async def test_side_rows_go_with_their_alert_incident_or_tenant(
+async def test_side_rows_are_deleted_with_their_alert_incident_or_tenant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     site = Site()

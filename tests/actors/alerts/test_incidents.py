@@ -1,4 +1,4 @@
-"""An incident is told once at each of its turns, whoever leads."""
+"""Tests that each state transition of an incident notifies once, even if it is proposed twice."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _move(to: Move, moves: int) -> MoveIncident:
     return MoveIncident("night", "report", to, moves, "it failed", MESSAGES)
 
 
-def test_what_a_second_leader_says_again_tells_nobody_again() -> None:
+def test_a_repeated_transition_is_rejected_and_notifies_nobody() -> None:
     state = State()
     state.level = HIGHEST_LEVEL
     _book(state, SetAlert("night", ALERT))
@@ -43,7 +43,7 @@ def test_what_a_second_leader_says_again_tells_nobody_again() -> None:
     assert _book(state, _move("over", 0)) == [Rejected.STALE_VERSION]
 
 
-def test_a_young_incident_that_ends_was_none() -> None:
+def test_a_pending_incident_that_ends_is_not_kept() -> None:
     state = State()
     state.level = HIGHEST_LEVEL
     _book(state, SetAlert("night", ALERT))
@@ -52,7 +52,7 @@ def test_a_young_incident_that_ends_was_none() -> None:
     assert not len(state.tables.incidents)
 
 
-def test_turns() -> None:
+def test_next_transition_of_an_incident() -> None:
     def turn(
         incident: Incident | None, reached: bool, now_ms: int, calm_ms: int = 0
     ) -> Move | None:
@@ -65,7 +65,7 @@ def test_turns() -> None:
     assert turn(None, True, 9) == "firing"
     assert turn(firing, True, 9) is None
     assert turn(firing, True, REMINDER_MS + 5) == "reminder"
-    assert turn(firing, False, 9, 999) is None  # it may come back in a moment
+    assert turn(firing, False, 9, 999) is None  # still in the quiet period
     assert turn(firing, False, 9, 1_000) == "over"
 
 

@@ -1,4 +1,4 @@
-"""A thousand alerts on ten thousand queues cost what one does, and none takes all places."""
+"""Tests that many alerts share their measurements, and that open incidents are capped per alert."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from cluster.projections.outcome_counts_for_alerts import Outcomes
 
 
 class Site:
-    """A leader's state, and what is proposed for it, at once."""
+    """A leader's state that applies proposed commands immediately."""
 
     def __init__(self, queues: int, tenants: int) -> None:
         self.state = State()
@@ -66,7 +66,7 @@ async def test_a_queue_is_measured_once_for_all_alerts(monkeypatch: pytest.Monke
     assert not site.state.tables.incidents.open
 
 
-async def test_no_alert_takes_the_places_of_others() -> None:
+async def test_wildcard_alerts_leave_room_for_the_incidents_of_other_alerts() -> None:
     site = Site(queues=OPEN_MAX, tenants=2)
     site.tell(
         SetAlert("t1.all", Alert("t1.all", "waiting", 1, "queue", "t1.*")),

@@ -1,4 +1,4 @@
-"""What an alert sees of jobs that failed one after the other."""
+"""Tests how an alert measures streaks of consecutive job failures."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ def _row(ended: Outcomes, alert: Alert, before_ms: int) -> float:
     return reading.value
 
 
-def test_a_success_between_two_looks_hides_no_failures(record: Record, ended: Outcomes) -> None:
+def test_a_success_between_two_checks_hides_no_failures(record: Record, ended: Outcomes) -> None:
     record.add(10_000, 0, 2)
     record.add(11_000, 0, 1)
     record.add(12_000, 1, 0)
-    record.add(13_000, 5, 1)  # in what order is not known: one is certain
+    record.add(13_000, 5, 1)  # the order is unknown, so only a streak of one is certain
     assert _row(ended, ALERT, before_ms=9_000) == 3
     assert _row(ended, ALERT, before_ms=12_500) == 1
     assert _row(ended, ALERT, before_ms=14_000) == 0
 
 
-def test_what_has_to_last_is_over_with_a_success(record: Record, ended: Outcomes) -> None:
+def test_a_success_resets_an_alert_with_a_duration(record: Record, ended: Outcomes) -> None:
     record.add(10_000, 0, 2)
     lasting = replace(ALERT, for_ms=60_000)
     assert _row(ended, lasting, before_ms=9_000) == 2
@@ -51,7 +51,7 @@ def test_what_has_to_last_is_over_with_a_success(record: Record, ended: Outcomes
     assert _row(ended, lasting, before_ms=9_000) == 0
 
 
-def test_the_longest_row_is_known_after_many_short_ones(record: Record) -> None:
+def test_the_longest_streak_survives_many_short_ones(record: Record) -> None:
     record.add(1_000, 0, 7)
     for at_ms in range(2_000, 4_000, 10):
         record.add(at_ms, 1, 0)

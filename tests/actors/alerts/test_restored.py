@@ -1,4 +1,4 @@
-"""A restored copy speaks to nobody until it is told that it takes the place of its cluster."""
+"""Tests that a cluster restored from a backup sends no notifications until they are resumed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorate.testing import free_port, local_node
 from tests.outside.receivers import PagerDuty, receiving
 
 
-async def test_a_copy_beside_the_living_cluster_ends_none_of_its_alerts(
+async def test_a_restored_copy_does_not_resolve_the_alerts_of_the_live_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
@@ -38,7 +38,7 @@ async def test_a_copy_beside_the_living_cluster_ends_none_of_its_alerts(
         ):
             await copy.jobs.cancel(job.id)
             while (await copy.alerts.get("full")).open:
-                pass  # each answer takes a moment
+                pass  # each request paces the loop
             (warning,) = [
                 text
                 for text in (await copy.transport.json("GET", "/v1/cluster"))["warnings"]

@@ -1,4 +1,4 @@
-"""Of many incidents at a time one message speaks, and each beginning that was told has its end."""
+"""Tests that simultaneous incidents share one message, and that each firing gets a resolution."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _book(state: State, *commands: Command) -> None:
 
 
 def turn(state: State, to: Move, *subjects: str) -> list[str]:
-    """Who is told of it then: the channel, and the name that the incident has there."""
+    """Moves incidents to the state `to`. Returns the channel and incident key of each message."""
     find, before = state.tables.incidents.find, set(state.tables.jobs)
     _book(
         state,
@@ -60,18 +60,18 @@ def _new(state: State, before: set[int]) -> list[str]:
     return told
 
 
-def test_what_began_in_one_message_is_over_with_the_last_of_it(state: State) -> None:
+def test_a_summary_is_resolved_with_its_last_incident(state: State) -> None:
     began = turn(state, "firing", *SUBJECTS)
     assert len(began) == 2
     if state.level < HIGHEST_LEVEL:
-        assert turn(state, "over", *SUBJECTS) == began  # others have no name then
+        assert turn(state, "over", *SUBJECTS) == began  # older levels store no shared key
         return
     assert turn(state, "over", *SUBJECTS[:3]) == []
     assert turn(state, "reminder", *SUBJECTS[3:]) == began
     assert turn(state, "over", *SUBJECTS[3:]) == began
 
 
-def test_what_pages_hears_the_end_of_each_that_began_by_itself(state: State) -> None:
+def test_pagerduty_gets_one_resolution_per_separate_firing(state: State) -> None:
     began = [told for subject in SUBJECTS for told in turn(state, "firing", subject)]
     assert len(set(began)) == 2 * len(SUBJECTS)
     over = turn(state, "over", *SUBJECTS)
@@ -81,7 +81,7 @@ def test_what_pages_hears_the_end_of_each_that_began_by_itself(state: State) -> 
     assert len([told for told in over if told.startswith("ops")]) == 1
 
 
-def test_an_alert_that_goes_pages_nobody_any_more(state: State) -> None:
+def test_deleting_an_alert_resolves_only_its_pages(state: State) -> None:
     began, before = turn(state, "firing", "q0"), set(state.tables.jobs)
     turn(state, "pending", "q1")
     _book(state, *deletion_commands(state, ALERT), SetAlert("full"))

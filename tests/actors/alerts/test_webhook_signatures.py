@@ -1,4 +1,4 @@
-"""Receivers check webhooks with a library of Standard Webhooks, or with code of their own."""
+"""Tests that Standard Webhooks libraries and custom receivers can verify webhook signatures."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TOLD = Message("msg_1", "firing", Alert("a", "waiting", 1), Incident(1, "a", "",
 
 
 def signatures(secret: str) -> tuple[list[str], bytes]:
-    """Those of a message, and what was signed."""
+    """Returns the signatures of a message and the signed content."""
     request = request_of(Channel("ops", "webhook", "http://a", secret), TOLD, 5_000)
     return request.headers["webhook-signature"].split(" "), b"msg_1.5." + request.body
 
@@ -33,8 +33,8 @@ def signed(key: bytes, content: bytes) -> str:
     return f"v1,{base64.b64encode(hmac.digest(key, content, hashlib.sha256)).decode()}"
 
 
-def test_a_message_has_the_time_of_what_it_tells_however_late_it_is_sent() -> None:
-    """The header has that of the try."""
+def test_the_body_has_the_time_of_the_event_even_if_it_is_sent_late() -> None:
+    """The header has the time of the delivery attempt."""
     told = Incident(
         1, "a", "", "t", began_ms=1_000, fired_ms=2_000, notified_ms=3_000, over_ms=4_000
     )
@@ -50,7 +50,7 @@ def test_a_message_has_the_time_of_what_it_tells_however_late_it_is_sent() -> No
     "secret", [TEXT, f"whsec_{TEXT}", SHORT, SHORT.rstrip("="), f"whsec_{SHORT.rstrip('=')}"]
 )
 def test_libraries_accept_the_signature(secret: str) -> None:
-    """As standardwebhooks reads a secret: without its beginning, and with an end if it has none."""
+    """Decodes the secret as standardwebhooks does: strips the prefix and adds padding."""
     found, content = signatures(secret)
     key = base64.b64decode(secret.removeprefix("whsec_") + "==")
     assert signed(key, content) in found
@@ -58,17 +58,17 @@ def test_libraries_accept_the_signature(secret: str) -> None:
 
 
 @pytest.mark.parametrize("secret", [TEXT, "a plain text", "whsec_a plain text"])
-def test_receivers_that_take_the_text_itself_go_on(secret: str) -> None:
+def test_receivers_can_use_the_secret_text_as_the_key(secret: str) -> None:
     found, content = signatures(secret)
     assert signed(secret.encode(), content) in found
 
 
-def test_a_whole_secret_gives_one_signature() -> None:
+def test_a_prefixed_base64_secret_gives_one_signature() -> None:
     assert len(signatures(f"whsec_{TEXT}")[0]) == 1
 
 
-async def test_a_secret_that_no_library_reads_is_refused() -> None:
-    """One that is stored apart is told by the test of the channel."""
+async def test_a_secret_that_is_not_base64_is_refused() -> None:
+    """A `secret://` reference is accepted, and the channel test reports the problem instead."""
     hook = Hook()
     async with (
         receiving(hook=hook) as place,

@@ -1,4 +1,4 @@
-"""Queues whose jobs of one key go to one worker: as far as it has room, and nobody waits for it."""
+"""Tests sticky queues: jobs with the same key go to the same worker while it has free slots."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def test_the_same_key_goes_to_the_same_worker() -> None:
 
 @virtual
 async def test_a_full_worker_holds_up_nobody() -> None:
-    """All jobs are of one customer, and every slot is used at once."""
+    """All jobs belong to one customer, yet they are spread over the free slots immediately."""
     rig, sinks = await sticky(3, 10)
     await submit(rig, ["a"] * 25)
     await asyncio.sleep(0.1)
@@ -96,7 +96,7 @@ async def worked_off(rig: Rig, sinks: Workers, count: int, rng: random.Random) -
 
 
 @virtual
-async def test_others_go_ahead_of_a_job_for_a_while_only() -> None:
+async def test_other_jobs_overtake_a_sticky_job_only_for_a_limited_time() -> None:
     """The worker of `mine` never has room, and there are always jobs for the other one."""
     rig, sinks = await sticky(2, 1)
     names = [f"c{n}" for n in range(20)]
@@ -125,7 +125,7 @@ async def test_others_go_ahead_of_a_job_for_a_while_only() -> None:
 
 
 @virtual
-async def test_jobs_that_want_something_of_their_worker_keep_to_one_as_well() -> None:
+async def test_jobs_with_placement_requirements_are_sticky_too() -> None:
     rig, sinks = await sticky(4, 50)
     names, keys = [f"c{n}" for n in range(10)] * 3, defaultdict[str, set[int]](set)
     wants = Wants(avoids=(("zone", "us"),))
@@ -143,7 +143,7 @@ async def test_jobs_that_want_something_of_their_worker_keep_to_one_as_well() ->
 
 
 @virtual
-async def test_a_worker_that_goes_takes_only_its_own_keys_along() -> None:
+async def test_only_the_keys_of_a_departed_worker_move() -> None:
     rig, sinks = await sticky(4, 100)
     names = [f"c{n}" for n in range(40)]
     first = dict(zip(names, await submit(rig, names), strict=True))
@@ -162,8 +162,8 @@ async def test_a_worker_that_goes_takes_only_its_own_keys_along() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_no_slot_is_left_free_while_somebody_may_start(seed: int) -> None:
-    """Whatever comes and ends, in whatever order; two jobs of c1 may run at a time."""
+def test_no_slot_stays_free_while_a_job_may_start(seed: int) -> None:
+    """Jobs arrive and complete in random order. The key c1 is limited to two running jobs."""
 
     @virtual
     async def check() -> None:

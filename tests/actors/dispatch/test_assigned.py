@@ -1,4 +1,4 @@
-"""Which jobs of an assignment fit into columns, and that both forms say the same."""
+"""Tests which assigned jobs are sent as columns, and that columns and rows hold the same data."""
 
 from cluster.actors.dispatch.assignment_wire_format import HOMOGENEOUS_MIN, Assigned
 from cluster.machine.jobs import lifecycle
@@ -39,7 +39,7 @@ def test_jobs_of_one_kind_are_one_group() -> None:
     assert as_rows(like) == assigned.rows()
 
 
-def test_jobs_that_failed_before_say_how_often() -> None:
+def test_columns_carry_the_failure_counts() -> None:
     work = kind("work")
     assigned = Assigned([job(n, work, failures=n % 3) for n in range(HOMOGENEOUS_MIN)])
     (like,), _ = assigned.columns()
@@ -48,7 +48,7 @@ def test_jobs_that_failed_before_say_how_often() -> None:
     assert as_rows(like) == assigned.rows()
 
 
-def test_deadlines_and_rare_kinds_are_told_in_rows() -> None:
+def test_jobs_with_deadlines_or_rare_specs_are_sent_as_rows() -> None:
     work, other, rare = kind("work"), kind("other"), kind("rare")
     jobs = []
     for n in range(0, 10 * HOMOGENEOUS_MIN, 10):
@@ -64,5 +64,5 @@ def test_deadlines_and_rare_kinds_are_told_in_rows() -> None:
     assert sorted(everything, key=lambda r: r.job_id) == sorted(rows, key=lambda r: r.job_id)
 
 
-def test_nothing_assigned_is_nothing_told() -> None:
+def test_an_empty_assignment_has_no_columns_and_no_rows() -> None:
     assert Assigned([]).columns() == ([], [])

@@ -1,4 +1,4 @@
-"""Who can take a job now: the right worker, found at a cost that idle ones do not raise."""
+"""Tests that the right worker is chosen for a job, at a cost that idle workers do not raise."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def pick(capacity: Capacity, queue: str, name: str) -> Session | None:
 
 
 def calls(work: Callable[[], object]) -> int:
-    """How many functions were called, Python's and C's: the same every time, unlike seconds."""
+    """Counts the Python and C function calls of `work`. Unlike a time, this is deterministic."""
     count = 0
 
     def note(frame: object, event: str, argument: object) -> None:
         nonlocal count
         count += event in {"call", "c_call"}
 
-    gc.disable()  # what others left behind is not counted here
+    gc.disable()  # keeps finalizers of unrelated garbage out of the count
     sys.setprofile(note)
     try:
         work()
@@ -56,7 +56,7 @@ def calls(work: Callable[[], object]) -> int:
     return count
 
 
-def test_the_worker_with_most_credit_is_picked_and_among_equals_who_has_waited() -> None:
+def test_the_worker_with_most_credit_is_picked_and_ties_go_to_the_longest_waiting() -> None:
     capacity = Capacity()
     first = able(capacity, 1, offer("work"), 2)
     second = able(capacity, 2, offer("work"), 2)
@@ -70,7 +70,7 @@ def test_the_worker_with_most_credit_is_picked_and_among_equals_who_has_waited()
     assert pick(capacity, "default", "send") is third
 
 
-def test_new_jobs_are_shared_by_those_who_can_take_them_each_once() -> None:
+def test_new_jobs_are_split_among_eligible_workers_with_one_share_each() -> None:
     capacity = Capacity()
     few = able(capacity, 1, offer("work"), 2)
     many = able(capacity, 2, offer("work", "send"), 9)
@@ -90,7 +90,7 @@ def test_new_jobs_are_shared_by_those_who_can_take_them_each_once() -> None:
     assert pick(capacity, "default", "work") is many, "nobody has left"
 
 
-def test_nobody_is_picked_for_what_nobody_offers_or_has_room_for() -> None:
+def test_no_worker_is_picked_without_a_matching_offer_and_credit() -> None:
     capacity = Capacity()
     only = able(capacity, 1, offer("work", queues=("mail",)), 1)
     assert pick(capacity, "default", "work") is None
@@ -106,10 +106,10 @@ def test_nobody_is_picked_for_what_nobody_offers_or_has_room_for() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_happens_to_workers_the_most_free_one_is_found(
+def test_the_worker_with_most_credit_is_found_after_random_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where they are found as among many kinds of them."""
+    """Odd seeds use the lookup that is meant for clusters with many worker pools."""
     rng = random.Random(seed)
     if seed % 2:
         monkeypatch.setattr(capacity_module, "MANY_POOLS", 0)
@@ -196,7 +196,7 @@ async def test_a_round_costs_the_same_however_many_workers_are_idle() -> None:
         assert [len(share.jobs) for share in shares] == [1] * 7
         return found, calls(lambda: pick(capacity, "default", "work"))
 
-    await cost(20)  # fills what is kept of questions that nobody asked before
+    await cost(20)  # warms up the caches
     assert await cost(20) == await cost(400)
 
 
@@ -225,7 +225,7 @@ async def test_a_round_costs_the_same_however_many_queues_wait() -> None:
 
 @virtual
 async def test_a_job_costs_the_same_however_many_workers_have_a_queue_of_their_own() -> None:
-    """Half of them are idle, and the others are busy while more waits for them."""
+    """Half of the workers are idle. The others are busy and have a job waiting in their queue."""
 
     async def cost(workers: int) -> list[int]:
         rig, costs = Rig(), list[int]()
@@ -270,7 +270,7 @@ async def test_a_queue_at_its_limit_takes_no_share_of_another_ones() -> None:
 
 
 @virtual
-async def test_more_assignments_than_may_be_in_flight_all_come_to_pass(
+async def test_assignments_beyond_the_in_flight_limit_are_all_made_eventually(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(dispatcher, "ASSIGNING_MAX", 10)

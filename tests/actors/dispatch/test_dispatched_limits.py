@@ -1,4 +1,4 @@
-"""Limits as the dispatcher keeps them: nothing too much, nothing too late, nobody forgotten."""
+"""Tests that the dispatcher enforces limits without delaying or forgetting any job."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ WORKER = replace(SPEC, queues=("*",))
 
 
 async def submit(rig: Rig, customers: list[str], cost: int = 1, priority: int = 5) -> list[int]:
-    """A job for each; "" is nobody."""
+    """Submits one job for each customer. An empty name gives a job without a limit key."""
     sets = [KeySet((JobKey("customer", name, cost),)) for name in sorted({*customers} - {""})]
     places = [sets.index(KeySet((JobKey("customer", c, cost),))) + 1 if c else 0 for c in customers]
     group = JobGroup(JobSpec("work", priority=priority), [b"null"] * len(customers))
@@ -40,7 +40,7 @@ async def complete(rig: Rig, worker_id: int, sink: FakeSink, job_id: int) -> Non
 
 
 @virtual
-async def test_who_is_at_the_limit_holds_up_nobody_else() -> None:
+async def test_a_key_at_its_limit_does_not_block_other_keys() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     await rig.proposer.propose(SetLimit("key", "customer", "", 1))
@@ -57,12 +57,12 @@ async def test_who_is_at_the_limit_holds_up_nobody_else() -> None:
 
 
 @virtual
-async def test_whoever_waits_behind_a_cancelled_job_is_not_forgotten() -> None:
+async def test_a_job_behind_a_cancelled_job_still_starts() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     await rig.proposer.propose(SetLimit("key", "customer", "", 1))
     worker_id, sink = await rig.worker(9, WORKER)
-    jobs = [(await submit(rig, ["a"], cost))[0] for cost in (1, 2, 3, 4)]  # none is like another
+    jobs = [(await submit(rig, ["a"], cost))[0] for cost in (1, 2, 3, 4)]  # each has another cost
     await asyncio.sleep(1)
     await rig.proposer.propose(CancelJobs(jobs[1:3]))
     await complete(rig, worker_id, sink, jobs[0])
@@ -72,7 +72,7 @@ async def test_whoever_waits_behind_a_cancelled_job_is_not_forgotten() -> None:
 
 
 @virtual
-async def test_workers_share_those_that_may_start() -> None:
+async def test_jobs_within_their_limits_are_spread_over_workers() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     await rig.proposer.propose(SetLimit("key", "customer", "", 1))
@@ -95,11 +95,11 @@ async def test_a_rate_lets_the_next_one_start_in_time() -> None:
     await submit(rig, ["a"] * 8)
     await submit(rig, ["a"], cost=5)
     await submit(rig, ["a", "b"])
-    await asyncio.sleep(12.9)  # one a second, and five seconds for the dear one
+    await asyncio.sleep(12.9)  # one job per second, and five seconds for the job of cost 5
     assert len(sink.ids()) == 10
     await asyncio.sleep(0.2)
     assert len(sink.ids()) == 11
-    assert sink.ids()[1] == 11  # of the other customer, at once
+    assert sink.ids()[1] == 11  # the other customer's job started immediately
     await rig.resign()
 
 
@@ -108,7 +108,7 @@ async def test_a_rate_lets_the_next_one_start_in_time() -> None:
     [("queue", "default"), ("task", "work"), ("key", "customer"), ("key", "customer", "a")],
 )
 @virtual
-async def test_who_waits_for_a_rate_follows_when_it_is_raised(subject: tuple[str, ...]) -> None:
+async def test_raising_a_rate_limit_releases_waiting_jobs(subject: tuple[str, ...]) -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     kind, name, value = (*subject, "")[:3]
@@ -126,7 +126,7 @@ async def test_who_waits_for_a_rate_follows_when_it_is_raised(subject: tuple[str
 @pytest.mark.parametrize("seed", nightly.first(2, range(6)))
 @virtual
 async def test_every_job_runs_and_no_limit_is_exceeded(seed: int) -> None:
-    """Limits change, answers get lost and leaders go while jobs come and end."""
+    """The limits change at random while jobs are submitted and completed."""
     rng, rig = random.Random(seed), Rig()
     await rig.lead([rig.dispatcher])
     state, customers = rig.raft.state, ["", "a", "b", "c", "d"]
@@ -174,7 +174,7 @@ async def end_one(rng: random.Random, rig: Rig, worker_id: int, sink: FakeSink) 
 
 @pytest.mark.parametrize("pause_s", [0.01, 0.5])
 @virtual
-async def test_a_job_that_is_changed_on_its_way_to_a_worker_runs_as_it_is_now(
+async def test_a_job_changed_during_its_assignment_runs_with_the_change(
     pause_s: float,
 ) -> None:
     rig = Rig()
@@ -184,7 +184,7 @@ async def test_a_job_that_is_changed_on_its_way_to_a_worker_runs_as_it_is_now(
     rig.log.held = True
     change = rig.proposer.propose(ChangeJob(job_id, JobChanges(b"2", priority=1)))
     await asyncio.sleep(pause_s)
-    rig.registry.grant(worker_id, 9)  # nobody knows of the change yet
+    rig.registry.grant(worker_id, 9)  # the change is not applied yet
     await asyncio.sleep(0.05)
     assert len(rig.log.pending) == 2
     rig.log.release()
@@ -195,7 +195,7 @@ async def test_a_job_that_is_changed_on_its_way_to_a_worker_runs_as_it_is_now(
 
 
 @virtual
-async def test_functions_go_on_before_others_begin_and_are_no_start_for_rates() -> None:
+async def test_resumed_functions_go_before_new_jobs_and_bypass_rate_limits() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     await rig.proposer.propose(SetLimit("queue", "default", "", None, rate_of(1, 60_000, 0)))
@@ -224,8 +224,8 @@ async def test_functions_go_on_before_others_begin_and_are_no_start_for_rates() 
 
 
 @virtual
-async def test_what_costs_nothing_starts_where_nothing_is_owed() -> None:
-    """Also a function that goes on long after the last start that a rate has counted."""
+async def test_a_job_with_zero_cost_starts_under_an_unused_rate_limit() -> None:
+    """So does a durable function that resumes long after the last start that the rate counted."""
     rig = Rig()
     await rig.lead([rig.dispatcher])
     await rig.proposer.propose(SetLimit("key", "customer", "", None, rate_of(20, 1_000, 0)))

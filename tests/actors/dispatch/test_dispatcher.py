@@ -1,4 +1,4 @@
-"""Pairing jobs and slots: fair shares, exact credit, and nothing that was taken is forgotten."""
+"""Tests that the dispatcher shares jobs fairly, tracks credit exactly and loses no job."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def offer(*tasks: str) -> WorkerSpec:
 
 
 @virtual
-async def test_two_workers_share_what_waits() -> None:
+async def test_two_workers_share_the_waiting_jobs() -> None:
     rig = Rig()
     await rig.lead()
     await rig.submit(10)
@@ -71,7 +71,7 @@ async def test_credit_bounds_what_is_sent_and_more_credit_brings_more() -> None:
 
 
 @virtual
-async def test_more_than_one_command_may_carry_goes_without_another_event() -> None:
+async def test_a_backlog_larger_than_one_command_is_assigned_without_another_event() -> None:
     rig = await leading()
     await rig.submit(ASSIGN_JOBS_MAX * 2 + 500)
     _, sink = await rig.worker(ASSIGN_JOBS_MAX * 3)
@@ -124,7 +124,7 @@ async def test_jobs_of_a_worker_that_left_meanwhile_go_to_another_without_an_eve
     await asyncio.sleep(0.01)
     rig.registry.grant(leaving, 1)  # its assignment enters the log behind the removal
     await asyncio.sleep(0.01)
-    rig.registry.grant(staying, 1)  # and finds nothing to take
+    rig.registry.grant(staying, 1)  # this worker finds no job to take
     await asyncio.sleep(0.01)
     assert len(rig.log.pending) == 2
     rig.log.release()
@@ -187,7 +187,7 @@ async def test_an_assignment_that_got_lost_is_made_anew() -> None:
 
 
 @virtual
-async def test_what_was_assigned_to_a_connection_that_is_gone_is_handed_back() -> None:
+async def test_jobs_assigned_to_a_closed_connection_are_requeued() -> None:
     rig = await leading()
     worker_id, old = await rig.worker(1)
     rig.log.held = True
@@ -239,9 +239,9 @@ async def test_the_next_leader_dispatches_what_the_last_one_had_taken() -> None:
 
 
 @virtual
-async def test_what_never_got_into_the_log_keeps_its_order_for_the_next_leader() -> None:
-    """Several assignments wait for their turn when leadership ends. Each gives back what it took;
-    the later ones must not stand before the earlier ones then."""
+async def test_unproposed_assignments_keep_their_order_for_the_next_leader() -> None:
+    """Several assignments are queued in the proposer when leadership ends. Each returns its jobs to
+    the ready queue, where later jobs must not end up before earlier ones."""
     rig = await leading()
     worker_id, _ = await rig.worker(0)
     job_ids = [await rig.submit(1) for _ in range(6)]
@@ -260,8 +260,8 @@ async def test_what_never_got_into_the_log_keeps_its_order_for_the_next_leader()
 
 
 @virtual
-async def test_an_attempts_time_ends_with_the_jobs_deadline() -> None:
-    """As a time that a worker measures by itself: its wall clock may be wrong."""
+async def test_an_attempts_timeout_is_capped_by_the_jobs_deadline() -> None:
+    """The deadline is sent as a duration, because the worker's wall clock may be wrong."""
     rig = await leading()
     await rig.worker(1, offer("else"))
     now_ms = rig.clock.now_ms()
@@ -280,7 +280,7 @@ async def test_an_attempts_time_ends_with_the_jobs_deadline() -> None:
 
 
 @virtual
-async def test_a_queue_that_takes_nothing_more_ends_the_round() -> None:
+async def test_a_full_proposer_queue_ends_the_round() -> None:
     rig = await leading()
     worker_id, sink = await rig.worker(0)
     job_id = await rig.submit(1)
@@ -302,7 +302,7 @@ async def test_a_queue_that_takes_nothing_more_ends_the_round() -> None:
 async def waiting_for_two(
     jobs: int, rig: Rig | None = None
 ) -> tuple[Rig, list[int], list[FakeSink]]:
-    """Two workers are about to be given half of the jobs each, by one command."""
+    """Sets up two workers that get half of the jobs each, and holds the commit of that entry."""
     rig = await leading(rig)
     workers = [await rig.worker(0), await rig.worker(0)]
     await rig.submit(jobs)
@@ -384,7 +384,7 @@ async def test_below_its_level_each_worker_has_a_command_of_its_own() -> None:
 
 
 @virtual
-async def test_a_pause_behind_the_decision_takes_back_what_was_assigned() -> None:
+async def test_an_assignment_that_commits_after_a_pause_is_undone() -> None:
     rig = await leading()
     worker_id, sink = await rig.worker(0)
     await rig.submit(2)
@@ -396,7 +396,7 @@ async def test_a_pause_behind_the_decision_takes_back_what_was_assigned() -> Non
     rig.log.release()
     await asyncio.sleep(0.1)
     assert (sink.jobs, rig.credit(worker_id)) == ([], 3)
-    await rig.submit(1)  # neither may the short way give it away
+    await rig.submit(1)  # immediate dispatch must respect the pause too
     await asyncio.sleep(0.1)
     assert sink.jobs == []
     await rig.proposer.propose(SetControl("queue", "default", False))

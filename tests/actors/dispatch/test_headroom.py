@@ -1,4 +1,4 @@
-"""What jobs take of limits is booked for all that are alike at once; here also one by one."""
+"""Tests that reserving limit headroom for a group of jobs equals reserving it job by job."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ OF_EACH = 20  # jobs without keys, and with each of the sets
 
 
 class View:
-    """What a leader gave out, by its own copy of the state."""
+    """A state with limits and waiting jobs, and the leader's `Headroom` for it."""
 
     def __init__(self, limits: list[SetLimit]) -> None:
         self.state = State()
@@ -61,7 +61,7 @@ class View:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_jobs_booked_together_take_what_they_take_one_by_one(seed: int) -> None:
+def test_reserving_jobs_together_equals_reserving_them_one_by_one(seed: int) -> None:
     rng = random.Random(seed)
     limits = rng.sample(LIMITS, rng.randint(1, len(LIMITS)))
     together, apart = View(limits), View(limits)

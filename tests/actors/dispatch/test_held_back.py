@@ -1,4 +1,4 @@
-"""A service is down for ten minutes: it is left alone, and no job is lost for it."""
+"""Tests that a circuit breaker spares a service during a ten-minute outage and no job fails."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OUTAGE_S = 600
 
 @pytest.mark.parametrize("kind", ["task", "key"])
 @virtual
-async def test_ten_minutes_of_outage(kind: str) -> None:
+async def test_a_breaker_only_probes_during_an_outage(kind: str) -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher, Timekeeper(rig.raft, rig.proposer, rig.clock)])
     names = ("task", "work") if kind == "task" else ("key", "api")
@@ -32,7 +32,7 @@ async def test_ten_minutes_of_outage(kind: str) -> None:
     keyed = KeyJobs([KeySet((JobKey("api", "x"),))], [1] * JOBS)
     await rig.submissions.submit_command(SubmitJobs([group]), keyed)
     seen, down_until_s = 0, asyncio.get_running_loop().time() + OUTAGE_S
-    calls: list[float] = []  # while it is down
+    calls: list[float] = []  # the times of the calls during the outage
     while rig.raft.state.totals.completed < JOBS:
         await asyncio.sleep(0.2)
         new, seen = sink.jobs[seen:], len(sink.jobs)

@@ -1,4 +1,4 @@
-"""The short way: one entry creates and assigns, and nothing that it reserves or gives gets lost."""
+"""Tests immediate dispatch: one entry creates and assigns a job, and no job or credit is lost."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def leading() -> Rig:
 
 
 async def free_worker(rig: Rig, credit: int, spec: WorkerSpec = SPEC) -> tuple[int, FakeSink]:
-    """As the dispatcher knows it: its round is over."""
+    """Registers a worker and waits until the dispatcher has finished the resulting round."""
     worker = await rig.worker(credit, spec)
     await asyncio.sleep(0.01)
     return worker
@@ -82,7 +82,7 @@ async def test_one_entry_creates_a_job_and_assigns_it() -> None:
 
 
 @virtual
-async def test_what_credit_does_not_reach_waits_for_the_next() -> None:
+async def test_jobs_beyond_the_credit_wait_for_more_credit() -> None:
     rig = await leading()
     worker_id, sink = await free_worker(rig, 2)
     await submit(rig, work(5))
@@ -105,8 +105,8 @@ async def test_workers_share_a_batch_most_free_capacity_first() -> None:
 
 
 @virtual
-async def test_jobs_in_turn_become_few_assignments() -> None:
-    """One for each of thousands of groups would hold the loop of every node."""
+async def test_alternating_tasks_cause_a_bounded_number_of_assignments() -> None:
+    """One assignment for each of thousands of groups would block every node's event loop."""
     rig = await leading()
     _, sink = await free_worker(rig, 900, WorkerSpec("w", 900, ("default",), ("a", "b")))
     await submit(rig, *[work(name="ab"[n % 2]) for n in range(900)])
@@ -116,7 +116,7 @@ async def test_jobs_in_turn_become_few_assignments() -> None:
 
 
 @virtual
-async def test_only_a_worker_that_offers_both_gets_it() -> None:
+async def test_only_a_worker_that_offers_the_queue_and_the_task_gets_the_job() -> None:
     rig = await leading()
     _, other_task = await free_worker(rig, 9, WorkerSpec("w", 9, ("default",), ("else",)))
     _, other_queue = await free_worker(rig, 9, WorkerSpec("w", 9, ("mail",), ("work",)))
@@ -131,7 +131,7 @@ async def test_only_a_worker_that_offers_both_gets_it() -> None:
 
 
 @virtual
-async def test_what_waits_goes_first() -> None:
+async def test_waiting_jobs_go_before_new_jobs() -> None:
     """A later job must not get the credit that a round is about to give to an older one."""
     rig = await leading()
     await submit(rig, work(3))
@@ -156,8 +156,8 @@ async def test_only_jobs_that_are_due_are_given() -> None:
 
 
 @virtual
-async def test_unlike_jobs_are_given_in_their_order_as_far_as_credit_goes() -> None:
-    """What follows a group that is given in part would be taken for the rest of it."""
+async def test_mixed_groups_are_assigned_in_order_until_credit_runs_out() -> None:
+    """Immediate dispatch must stop at a partly assigned group, or it would assign wrong jobs."""
     rig = await leading()
     both, sink = await free_worker(rig, 4, WorkerSpec("w", 9, ("default",), ("work", "send")))
     _, last = await free_worker(rig, 3, WorkerSpec("w", 9, ("default",), ("last",)))
@@ -169,7 +169,7 @@ async def test_unlike_jobs_are_given_in_their_order_as_far_as_credit_goes() -> N
 
 
 @virtual
-async def test_nothing_follows_unique_keys_as_some_may_create_nothing() -> None:
+async def test_immediate_dispatch_stops_after_a_group_with_unique_keys() -> None:
     rig = await leading()
     _, sink = await free_worker(rig, 9, WorkerSpec("w", 9, ("default",), ("work", "send")))
     await submit(rig, JobGroup(JobSpec("work"), [b"1"], unique_keys=["a"]))
@@ -181,7 +181,7 @@ async def test_nothing_follows_unique_keys_as_some_may_create_nothing() -> None:
 
 
 @virtual
-async def test_lone_jobs_that_gathered_are_given_with_the_credit_of_their_turn() -> None:
+async def test_batched_single_submissions_use_the_credit_at_the_time_of_proposal() -> None:
     rig = await leading()
     worker_id, sink = await free_worker(rig, 4)
     rig.log.held = True
@@ -196,7 +196,7 @@ async def test_lone_jobs_that_gathered_are_given_with_the_credit_of_their_turn()
 
 
 @virtual
-async def test_a_pair_shares_an_entry_however_full_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_submit_and_assign_share_even_a_full_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     rig = await leading()
     _, sink = await free_worker(rig, 9)
     monkeypatch.setattr(proposer_module, "BATCH_COMMANDS_MAX", 1)
@@ -287,7 +287,7 @@ async def test_refusals_give_the_credit_back() -> None:
 
 @virtual
 @pytest.mark.parametrize("committed", [True, False])
-async def test_when_the_answer_got_lost_the_worker_says_what_it_has(committed: bool) -> None:
+async def test_after_an_unknown_outcome_the_worker_must_reconnect(committed: bool) -> None:
     rig = await leading()
     worker_id, sink = await free_worker(rig, 4)
     await submit(rig, work())
@@ -309,10 +309,10 @@ async def test_when_the_answer_got_lost_the_worker_says_what_it_has(committed: b
 
 @virtual
 @pytest.mark.parametrize("running", [[(1, 1)], []])
-async def test_a_worker_that_returns_before_it_is_settled_gets_what_it_was_given(
+async def test_a_worker_that_reconnects_before_the_outcome_is_known_gets_its_jobs(
     running: list[tuple[int, int]],
 ) -> None:
-    """It has introduced itself when nobody knew yet what it had (seed 11 of the simulation)."""
+    """The worker registers while its assignment is still in doubt (simulation seed 11)."""
     rig = await leading()
     worker_id, _ = await free_worker(rig, 4)
     await submit(rig, work())
@@ -328,7 +328,7 @@ async def test_a_worker_that_returns_before_it_is_settled_gets_what_it_was_given
     rig.log.release()
     await returning
     await asyncio.sleep(0.1)
-    if early.kinds() == ["moved"]:  # it is asked once more
+    if early.kinds() == ["moved"]:  # the worker is asked to register again
         await rig.registry.register(SPEC, worker_id, running, late)
     rig.registry.grant(worker_id, 4)
     await asyncio.sleep(0.1)
@@ -336,7 +336,7 @@ async def test_a_worker_that_returns_before_it_is_settled_gets_what_it_was_given
 
 
 @virtual
-async def test_who_gave_up_waiting_keeps_no_job_from_its_worker() -> None:
+async def test_a_job_is_sent_even_if_its_submitter_stopped_waiting() -> None:
     rig = await leading()
     _, sink = await free_worker(rig, 4)
     answer = submit(rig, work())
@@ -346,7 +346,7 @@ async def test_who_gave_up_waiting_keeps_no_job_from_its_worker() -> None:
 
 
 @virtual
-async def test_a_connection_that_is_gone_hands_back() -> None:
+async def test_a_job_assigned_to_a_replaced_connection_is_requeued() -> None:
     rig = await leading()
     worker_id, old = await free_worker(rig, 1)
     rig.log.held = True
@@ -364,7 +364,7 @@ async def test_a_connection_that_is_gone_hands_back() -> None:
 
 
 @virtual
-async def test_who_leads_no_more_takes_nothing() -> None:
+async def test_a_former_leader_sends_no_jobs_and_refuses_submissions() -> None:
     rig = await leading()
     _, sink = await free_worker(rig, 4)
     rig.log.held = True
@@ -383,7 +383,7 @@ async def test_who_leads_no_more_takes_nothing() -> None:
 
 @virtual
 async def test_limits_that_leave_room_cost_no_second_entry() -> None:
-    """What is on its way counts as running: five at once are one too many for the limit."""
+    """Assignments in flight count as running, so the fifth job exceeds the limit of four."""
     rig = await leading()
     worker_id, _ = await free_worker(rig, 8)
     await rig.proposer.propose(SetLimit("queue", "default", "", 4))
@@ -396,7 +396,7 @@ async def test_limits_that_leave_room_cost_no_second_entry() -> None:
 
 
 @virtual
-async def test_a_queue_whose_jobs_have_homes_is_left_to_who_knows_these() -> None:
+async def test_a_sticky_queue_is_left_to_the_dispatcher() -> None:
     rig = await leading()
     await free_worker(rig, 8)
     await rig.proposer.propose(SetLimit("queue", "default", "", 4, sticky_by="customer"))

@@ -1,4 +1,4 @@
-"""Jobs that were held up for a moment when their rate would have let them start."""
+"""Tests that briefly delayed starts do not lower the throughput of a rate limit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cluster.machine.queue_and_task_controls import SetControl
     [("queue", "default"), ("task", "work"), ("key", "customer"), ("key", "customer", "a")],
 )
 @virtual
-async def test_what_starts_late_is_made_up_for(subject: tuple[str, ...]) -> None:
+async def test_a_rate_limit_catches_up_after_late_starts(subject: tuple[str, ...]) -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     kind, name, value = (*subject, "")[:3]
@@ -30,5 +30,5 @@ async def test_what_starts_late_is_made_up_for(subject: tuple[str, ...]) -> None
         for is_paused, seconds in ((True, 0.7), (False, 0.6)):
             await rig.proposer.propose(SetControl("queue", "default", is_paused))
             await asyncio.sleep(seconds)
-    assert 95 <= len(sink.ids()) <= 100  # 78, if each late one put off the others
+    assert 95 <= len(sink.ids()) <= 100  # 78 if each late start delayed the following ones
     await rig.resign()

@@ -1,4 +1,4 @@
-"""One queue among many costs what it has."""
+"""Tests that the cost of an operation on one queue does not depend on the other queues."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 
-def test_what_is_asked_or_said_of_one_queue_concerns_its_lanes_alone() -> None:
+def test_a_query_or_pause_of_one_queue_touches_only_its_lanes() -> None:
     state, ready = State(), ReadyQueues()
 
     def tell(command: Command) -> None:

@@ -1,4 +1,4 @@
-"""Jobs that want something of their worker get it, and nobody waits for ever for it."""
+"""Tests that jobs with placement requirements run on matching workers and do not starve."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def complete(rig: Rig, worker_id: int, sink: FakeSink, job_id: int) -> Non
 
 
 @virtual
-async def test_who_wants_something_goes_where_it_is() -> None:
+async def test_jobs_go_to_workers_with_the_required_labels_and_resources() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     _, plain = await rig.worker(50, offer(zone="eu"))
@@ -62,7 +62,7 @@ async def test_who_wants_something_goes_where_it_is() -> None:
 
 
 @virtual
-async def test_those_whom_jobs_prefer_are_full_before_others_get_any() -> None:
+async def test_preferred_workers_are_filled_before_others() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     _, us = await rig.worker(9, offer(zone="us"))
@@ -79,8 +79,8 @@ async def test_those_whom_jobs_prefer_are_full_before_others_get_any() -> None:
 
 
 @virtual
-async def test_resources_that_come_back_are_given_on_at_once() -> None:
-    """Workers grant the slot together with the result, which takes its time to be booked."""
+async def test_freed_resources_are_reassigned_immediately() -> None:
+    """A worker grants the slot with its result, but the resources are free only after commit."""
     for queue_is_sticky in (False, True):
         rig = Rig()
         await rig.lead([rig.dispatcher])
@@ -98,7 +98,7 @@ async def test_resources_that_come_back_are_given_on_at_once() -> None:
 
 @virtual
 async def test_a_large_job_gets_its_turn_while_short_ones_fill_the_gap() -> None:
-    """Small jobs come all the time, and each takes a half of the worker for ten seconds."""
+    """Small jobs keep arriving, and each uses half of the worker for ten seconds."""
     rig = Rig()
     await rig.lead([rig.dispatcher, Timekeeper(rig.raft, rig.proposer, rig.clock)])
     worker_id, sink = await rig.worker(9, offer(resource_gpu="2"))
@@ -118,12 +118,12 @@ async def test_a_large_job_gets_its_turn_while_short_ones_fill_the_gap() -> None
     assert ran < 20
     await complete(rig, worker_id, sink, large)
     await asyncio.sleep(0.1)
-    assert sink.ids()[-2:] == small[ran : ran + 2]  # and they go on
+    assert sink.ids()[-2:] == small[ran : ran + 2]  # the small jobs continue
     await rig.resign()
 
 
 @virtual
-async def test_who_is_over_before_the_worker_is_free_may_use_it() -> None:
+async def test_a_short_job_may_backfill_a_reserved_worker() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher, Timekeeper(rig.raft, rig.proposer, rig.clock)])
     _, sink = await rig.worker(9, offer(resource_gpu="2"))
@@ -141,8 +141,8 @@ async def test_who_is_over_before_the_worker_is_free_may_use_it() -> None:
 
 
 @virtual
-async def test_no_worker_is_kept_for_a_queue_that_is_full() -> None:
-    """It would be let go at once and kept for the next one, by turns without end."""
+async def test_no_worker_is_reserved_for_a_queue_at_its_limit() -> None:
+    """Otherwise the worker would be released and reserved for the next job in an endless loop."""
     rig = Rig()
     await rig.lead([rig.dispatcher, Timekeeper(rig.raft, rig.proposer, rig.clock)])
     await rig.proposer.propose(SetLimit("queue", "default", concurrency=2))

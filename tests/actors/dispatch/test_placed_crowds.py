@@ -1,5 +1,5 @@
-"""Many jobs that each want something else: nobody waits for a worker that could take him, and who
-waits for one that is away costs nothing."""
+"""Tests placement of many jobs with different requirements: no job waits while a matching worker is
+free, and jobs that wait for an absent worker cost nothing."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def any_wants(rng: random.Random) -> Wants:
 
 
 def missed(rig: Rig, *queues: str) -> list[tuple[int, int]]:
-    """Jobs of these queues that wait, with a worker that could take them."""
+    """Returns (job id, worker id) for each ready job in `queues` that a free worker could take."""
     tables, found = rig.raft.state.tables, list[tuple[int, int]]()
     for job in tables.jobs.values():
         wants = tables.job_keys.wants(job.id)
@@ -64,7 +64,7 @@ def missed(rig: Rig, *queues: str) -> list[tuple[int, int]]:
 
 
 class Story:
-    """What may happen to workers and jobs, at random."""
+    """Random events that happen to workers and jobs."""
 
     def __init__(self, rig: Rig, rng: random.Random) -> None:
         self.rig, self.rng = rig, rng
@@ -78,7 +78,7 @@ class Story:
         self.sinks[worker_id], self.told[worker_id] = sink, 0
 
     async def complete(self) -> None:
-        """Half of the workers give the slot back before the end is booked."""
+        """Completes a worker's jobs. Half of the time, it grants the slots before the commit."""
         worker_id = self.rng.choice([*self.sinks])
         new = self.sinks[worker_id].jobs[self.told[worker_id] :]
         self.told[worker_id] += len(new)
@@ -106,7 +106,7 @@ class Story:
         await self.rig.proposer.propose(SetLimit("queue", "limited", concurrency=most))
 
     async def close(self) -> None:
-        """To new jobs, as one that is kept for somebody; another one opens again."""
+        """Toggles whether a random worker is reserved, and so closed to new jobs."""
         session = self.rng.choice([*self.rig.registry.sessions.values()])
         session.is_reserved = not session.is_reserved
         self.rig.registry.update_eligibility(session)
@@ -118,10 +118,10 @@ class Story:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_nobody_waits_for_a_worker_that_could_take_him(
+def test_no_job_waits_while_a_matching_worker_is_free(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever happens, and however little one pass looks at."""
+    """Odd seeds also reduce how much one placement pass may examine."""
     rng = random.Random(seed)
     if seed % 4 > 1:
         monkeypatch.setattr(capacity, "MANY_POOLS", 0)
@@ -151,7 +151,7 @@ def test_nobody_waits_for_a_worker_that_could_take_him(
 
 
 @virtual
-async def test_who_waits_for_hosts_that_are_away_is_not_looked_at_again() -> None:
+async def test_jobs_that_wait_for_absent_hosts_are_not_examined_again() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     await rig.worker(50, host(1))

@@ -1,4 +1,4 @@
-"""Short jobs take workers that may be taken back, and nobody waits while a slot is free."""
+"""Tests that short jobs go to preemptible workers, and that no job waits while a slot is free."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ PREEMPTIBLE = replace(STEADY, labels={**STEADY.labels, "preemptible": "true"})
 
 
 class Known:
-    """What the history would tell."""
+    """Fixed run times that stand in for those from the history."""
 
     def known_s(self, queue: str, name: str) -> float | None:
         return USUAL_S.get(name)
 
     def reload_if_due(self) -> None:
-        """It never changes."""
+        """Does nothing, because the run times are fixed."""
 
 
 async def leading() -> Rig:
@@ -52,7 +52,7 @@ async def submit(
 
 
 @pytest.mark.parametrize("wants", [None, Wants((("gpu", AMOUNT_SCALE),))])
-def test_where_all_are_free_each_job_goes_to_its_kind(wants: Wants | None) -> None:
+def test_only_short_low_risk_jobs_go_to_preemptible_workers(wants: Wants | None) -> None:
     async def go() -> None:
         rig = await leading()
         _, steady = await rig.worker(9, STEADY)
@@ -72,7 +72,7 @@ def test_where_all_are_free_each_job_goes_to_its_kind(wants: Wants | None) -> No
 
 
 @virtual
-async def test_what_people_say_of_it_counts_more() -> None:
+async def test_explicit_preferences_override_the_run_time() -> None:
     rig = await leading()
     _, steady = await rig.worker(9, STEADY)
     _, cheap = await rig.worker(9, PREEMPTIBLE)
@@ -84,7 +84,7 @@ async def test_what_people_say_of_it_counts_more() -> None:
 
 
 @pytest.mark.parametrize(("name", "spec"), [("long", PREEMPTIBLE), ("short", STEADY)])
-def test_nobody_waits_for_a_worker_of_the_other_kind(name: str, spec: object) -> None:
+def test_a_job_takes_any_free_worker_rather_than_wait(name: str, spec: object) -> None:
     async def go() -> None:
         rig = await leading()
         sinks = [(await rig.worker(3 * (each is spec), each))[1] for each in (STEADY, PREEMPTIBLE)]
@@ -97,7 +97,7 @@ def test_nobody_waits_for_a_worker_of_the_other_kind(name: str, spec: object) ->
 
 
 @virtual
-async def test_jobs_that_start_together_change_places() -> None:
+async def test_jobs_of_one_round_are_swapped_to_suit_the_workers() -> None:
     rig = await leading()
     first = await submit(rig, "long", 2)
     second = await submit(rig, "short", 2)
@@ -106,7 +106,7 @@ async def test_jobs_that_start_together_change_places() -> None:
         (await rig.registry.register(spec, 0, [], sink))[0]
         for spec, sink in ((PREEMPTIBLE, cheap), (STEADY, steady))
     ]
-    for worker_id in ids:  # in one go: the next round sees both
+    for worker_id in ids:  # without an await, so that the next round sees both
         rig.registry.grant(worker_id, 2)
     await asyncio.sleep(0.1)
     assert cheap.ids() == [second, second + 1]
@@ -115,7 +115,7 @@ async def test_jobs_that_start_together_change_places() -> None:
 
 
 @virtual
-async def test_a_long_job_lets_others_ahead_for_a_while_only() -> None:
+async def test_short_jobs_overtake_a_long_job_only_for_a_limited_time() -> None:
     rig = await leading()
     await rig.worker(0, STEADY)
     worker_id, cheap = await rig.worker(0, PREEMPTIBLE)
@@ -131,7 +131,7 @@ async def test_a_long_job_lets_others_ahead_for_a_while_only() -> None:
 
 
 class Machine(FakeSink):
-    """Runs what it is sent for as long as such jobs take, until it is taken back."""
+    """A simulated worker that runs each job for about its usual time, until it is preempted."""
 
     def __init__(self, rig: Rig, rng: random.Random) -> None:
         super().__init__()
@@ -161,7 +161,7 @@ class Machine(FakeSink):
             self.rig.registry.grant(self.worker_id, 1)
 
     async def is_taken_back(self) -> float:
-        """How many seconds of work are lost."""
+        """Preempts the worker and returns the seconds of work that are lost."""
         now_s, running = asyncio.get_running_loop().time(), self.running
         self.running = {}
         await self.rig.proposer.propose(RemoveWorker(self.worker_id, True, "gone", True))
@@ -169,7 +169,7 @@ class Machine(FakeSink):
 
 
 async def _lost_s(label: dict[str, str]) -> float:
-    """Of four workers two are taken back each hour, and others come."""
+    """Returns the seconds of work lost if two of four workers are preempted every hour."""
     rig, rng = await leading(), random.Random(7)
     for _ in range(2):
         await Machine(rig, rng).join({})
@@ -189,7 +189,7 @@ async def _lost_s(label: dict[str, str]) -> float:
     return lost_s
 
 
-def test_less_work_is_lost_with_workers_that_are_taken_back() -> None:
+def test_labelling_preemptible_workers_halves_the_lost_work() -> None:
     lost_s = []
     for label in ({}, {"preemptible": "true"}):
 

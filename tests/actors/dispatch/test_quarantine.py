@@ -1,4 +1,4 @@
-"""Workers that die again and again: only the job that takes them down is set aside."""
+"""Tests poison job quarantine: only the job that crashes workers becomes a dead letter."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ SLOTS = 16
 RESTART_S = 20.0
 PATIENCE_S = 7_200.0  # on virtual time
 RETRIES = 9
-LOSSES_MAX = 4  # beside those that its retries cost
+LOSSES_MAX = 4  # in addition to the crashes that the job's retries cause
 
 
 class Process(FakeSink):
-    """A worker that runs jobs of a given length, and dies of some."""
+    """A simulated worker process. Jobs run for a given time, and some of them crash it."""
 
     def __init__(self, host: Host) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ class Process(FakeSink):
 
 @dataclass
 class Host:
-    """A machine whose worker is started again, slowly, whenever it has died."""
+    """A machine that restarts its worker `RESTART_S` seconds after each crash."""
 
     rig: Rig
     runs_s: dict[str, float]
@@ -108,10 +108,10 @@ async def all_ended(rig: Rig) -> None:
 @pytest.mark.parametrize("runs_s", nightly.first(2, [0.5, 30.0, 300.0]))
 @pytest.mark.parametrize("kills_after_s", [0.0, 1.0, 12.0])
 @virtual
-async def test_only_the_culprit_is_set_aside(
+async def test_only_the_poison_job_becomes_a_dead_letter(
     hosts: int, runs_s: float, kills_after_s: float
 ) -> None:
-    """Though all that was lost comes back at once, when a worker is there again at last."""
+    """This holds although all lost jobs are ready at the same time when a worker returns."""
     rig, machines = await cluster(
         hosts, {"good": runs_s, "bad": 0}, lambda name, _: kills_after_s if name == "bad" else None
     )
@@ -125,7 +125,7 @@ async def test_only_the_culprit_is_set_aside(
 
 @pytest.mark.parametrize("hosts", [1, 3])
 @virtual
-async def test_ten_culprits_in_steady_traffic_take_nobody_with_them(hosts: int) -> None:
+async def test_ten_poison_jobs_in_steady_traffic_fail_no_other_job(hosts: int) -> None:
     rig, _ = await cluster(
         hosts, {"good": 2.0, "bad": 0}, lambda name, _: 5.0 if name == "bad" else None
     )
@@ -139,7 +139,7 @@ async def test_ten_culprits_in_steady_traffic_take_nobody_with_them(hosts: int) 
 
 
 @virtual
-async def test_one_that_does_it_at_every_second_attempt_hurts_nobody_else() -> None:
+async def test_jobs_that_crash_on_every_second_attempt_cause_no_dead_letters() -> None:
     rig, machines = await cluster(
         1, {"good": 30, "bad": 1}, lambda name, n: 1.0 if name == "bad" and n % 2 else None
     )
@@ -151,8 +151,8 @@ async def test_one_that_does_it_at_every_second_attempt_hurts_nobody_else() -> N
 
 
 @virtual
-async def test_a_machine_that_goes_every_minute_fails_no_job() -> None:
-    """Nothing but the machine is to blame, and there is more work than one life of it can do."""
+async def test_a_machine_that_crashes_every_minute_fails_no_job() -> None:
+    """No job causes the crashes, and there is more work than fits between two of them."""
     rig, machines = await cluster(1, {"good": 45.0}, lambda name, _: None)
     await rig.submit(5 * SLOTS, JobSpec("good"))
     for _ in range(60):
@@ -165,7 +165,7 @@ async def test_a_machine_that_goes_every_minute_fails_no_job() -> None:
 
 
 @virtual
-async def test_a_job_that_no_machine_lives_long_enough_for_ends() -> None:
+async def test_a_job_that_runs_longer_than_any_worker_lives_still_ends() -> None:
     rig, machines = await cluster(1, {"good": 90.0}, lambda name, _: None)
     await rig.submit(SLOTS, JobSpec("good"))
     for _ in range(200):
@@ -178,8 +178,8 @@ async def test_a_job_that_no_machine_lives_long_enough_for_ends() -> None:
 
 
 @virtual
-async def test_no_job_is_blamed_for_workers_that_go_together() -> None:
-    """Each is alone at its machine, and all machines go at once, again and again."""
+async def test_no_job_is_blamed_for_workers_that_crash_together() -> None:
+    """Each job runs alone on its machine, and all machines repeatedly crash at the same time."""
     rig, machines = await cluster(3, {"good": 45.0}, lambda name, _: None)
     await rig.submit(3, JobSpec("good"))
     for _ in range(10):
@@ -213,7 +213,7 @@ async def test_a_suspect_that_outlives_its_losses_makes_room_for_the_next() -> N
 
 @virtual
 async def test_a_suspect_that_ends_makes_room_at_once() -> None:
-    """However long it had run when its workers were lost."""
+    """This holds no matter how long the suspect had run when its workers were lost."""
     rig, (host,) = await cluster(1, {"job": 100.0}, lambda name, _: None)
     await rig.submit(SLOTS, JobSpec("job"))
     for _ in range(2):
@@ -223,12 +223,12 @@ async def test_a_suspect_that_ends_makes_room_at_once() -> None:
     host.runs_s["job"] = 0.01
     before_ms = rig.raft.state.now_ms
     await all_ended(rig)
-    assert rig.raft.state.now_ms - before_ms < 110_000  # one of them had begun
+    assert rig.raft.state.now_ms - before_ms < 110_000  # one of the jobs had already started
 
 
 @virtual
-async def test_nobody_waits_when_something_else_takes_workers_down() -> None:
-    """The worker goes for a third time while a suspect is alone there, and that one is harmless."""
+async def test_quarantine_ends_soon_if_the_crashes_have_another_cause() -> None:
+    """The worker crashes a third time while a harmless suspect runs alone on it."""
     rig, machines = await cluster(1, {"good": 600.0}, lambda name, _: None)
     await rig.submit(SLOTS, JobSpec("good"))
     for _ in range(3):
@@ -242,8 +242,8 @@ async def test_nobody_waits_when_something_else_takes_workers_down() -> None:
 
 
 @virtual
-async def test_what_others_have_done_is_no_proof_that_jobs_are_harmless() -> None:
-    """All of the group but the culprit have shown that they are: it still begins alone."""
+async def test_clearing_other_suspects_does_not_clear_the_poison_job() -> None:
+    """The poison job still starts alone after the rest of its group has proved harmless."""
     rig, machines = await cluster(
         1, {"good": 600.0, "bad": 0}, lambda name, _: 5.0 if name == "bad" else None
     )
@@ -275,8 +275,8 @@ async def test_a_suspect_whose_assignment_is_refused_begins_later() -> None:
     assert len(sink.jobs) == 1
 
 
-def test_no_pass_looks_at_all_that_a_worker_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They may be 100,000, and the loop would stand still."""
+def test_lost_jobs_are_scanned_in_bounded_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker may leave 100,000 jobs, and one scan of them all would block the event loop."""
     looked: list[int] = []
 
     def is_suspect(job: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Queues in which waiting counts or deadlines do, beside others that know nothing of it."""
+"""Tests queues that are ordered by priority aging or by deadline, next to ordinary queues."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_job_that_waits_gets_more_urgent(key: str) -> None:
     node.tell(SetLimit("queue", "default", aging_ms=5 * MINUTE_MS), after_ms=14 * MINUTE_MS)
     node.submit(2, priority=5, key=key)  # 11 12
     node.submit(2, priority=6, key=key)  # 13 14
-    assert node.take(3) == [11, 12, 1]  # it has come to 6, and is older than those
+    assert node.take(3) == [11, 12, 1]  # job 1 has aged to priority 6 and is older than 13 and 14
     node.tell(after_ms=MINUTE_MS)
     node.submit(1, priority=5, key=key)
     assert node.take(9) == [2, 3, 4, 5, 6, 7, 8, 9, 10]
@@ -77,7 +77,7 @@ def test_the_earliest_deadline_of_a_priority_comes_first(key: str) -> None:
     assert node.take() == [12, 3, 4, *range(6, 12), 1, 2, 13]
 
 
-def test_other_queues_keep_their_order_and_it_can_be_taken_back() -> None:
+def test_turning_aging_and_deadline_order_off_restores_the_usual_order() -> None:
     node = Node()
     node.tell(SetLimit("queue", "slow", aging_ms=MINUTE_MS, by_deadline=True))
     node.submit(2, priority=7)  # 1 2
@@ -120,7 +120,7 @@ def test_every_job_is_there_once_and_in_its_order(seed: int) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "c1"])
-def test_who_is_gone_is_before_nobody(key: str) -> None:
+def test_cancelled_jobs_do_not_count_as_jobs_ahead(key: str) -> None:
     node = Node()
     node.tell(SetLimit("queue", "default", aging_ms=5 * MINUTE_MS))
     node.submit(30, key=key)
@@ -133,7 +133,7 @@ def test_who_is_gone_is_before_nobody(key: str) -> None:
 
 
 @pytest.mark.parametrize("rules", [{"aging_ms": 5 * MINUTE_MS}, {"by_deadline": True}])
-def test_the_place_in_a_long_line_is_known(rules: dict[str, Any]) -> None:
+def test_jobs_ahead_is_exact_in_a_long_queue(rules: dict[str, Any]) -> None:
     node = Node()
     node.tell(SetLimit("queue", "default", **rules))
     for priority in (4, 5, 6):
@@ -143,8 +143,8 @@ def test_the_place_in_a_long_line_is_known(rules: dict[str, Any]) -> None:
     assert node.ready.jobs_ahead(last_of_5) == 4_799
 
 
-def test_a_worker_keeps_no_lane_that_is_empty_and_hears_when_it_is_not() -> None:
-    """Else each queue that ever was would be looked at in every round."""
+def test_a_worker_drops_an_empty_lane_and_sees_it_again_when_it_refills() -> None:
+    """Otherwise every round would examine every queue that has ever existed."""
     node = Node()
     node.tell(SetLimit("queue", "default", aging_ms=5 * MINUTE_MS))
     served = node.ready.serve(["*"], ["mail"])

@@ -1,4 +1,4 @@
-"""Ready queues against a sorted list, fed by a real machine whose leader may lose track."""
+"""Tests the order and contents of the ready queues, fed by the effects of a real state machine."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ EVERYTHING = (QUEUES, NAMES)
 
 
 class Node:
-    """A machine with its projection, and a worker."""
+    """A state machine with its ready queues and one registered worker."""
 
     def __init__(self) -> None:
         self.state, self.ready, self.now_ms = State(), ReadyQueues(), 1_000
@@ -65,7 +65,7 @@ class Node:
     def take(
         self, count: int = 1_000, queues: tuple[str, ...] = QUEUES, names: tuple[str, ...] = NAMES
     ) -> list[Job]:
-        """As a leader does it, who keeps what it serves for as long as it may."""
+        """Takes jobs as a leader does, reusing its lanes until the queues' version changes."""
         version, served = self.kept.get((queues, names), (-1, None))
         if served is None or version != self.ready.version:
             served = self.ready.serve(queues, names)
@@ -139,7 +139,7 @@ def test_only_offered_lanes_are_served(node: Node) -> None:
     assert served([], ["mail"]) == served(["*"], []) == []
 
 
-def test_what_is_paused_is_not_served_until_it_goes_on(node: Node) -> None:
+def test_paused_queues_and_tasks_are_not_served_until_resumed(node: Node) -> None:
     node.tell(c.RaiseLevel(HIGHEST_LEVEL))
     node.submit(2, "mail")  # 1 2
     node.submit(2, "mail", "slow")  # 3 4
@@ -155,7 +155,7 @@ def test_what_is_paused_is_not_served_until_it_goes_on(node: Node) -> None:
     assert node.take_ids() == [5, 6]
 
 
-def test_what_is_served_gets_new_lanes_until_the_version_changes(node: Node) -> None:
+def test_served_lanes_include_new_lanes_until_the_version_changes(node: Node) -> None:
     node.submit(1, "mail")
     assert node.take_ids() == [1]
     version = node.ready.version
@@ -164,11 +164,11 @@ def test_what_is_served_gets_new_lanes_until_the_version_changes(node: Node) -> 
     assert node.take_ids() == [2, 3, 4, 5, 6, 7]
     assert node.ready.version == version
     node.ready.rebuild(node.state)
-    assert node.ready.version > version  # lanes kept from before lead nowhere now
+    assert node.ready.version > version  # lanes kept from before the rebuild are stale
     assert node.take_ids() == [2, 3, 4, 5, 6, 7, 1]
 
 
-def test_what_was_cancelled_or_assigned_elsewhere_is_passed_over(node: Node) -> None:
+def test_cancelled_and_assigned_jobs_are_skipped(node: Node) -> None:
     node.submit(6)
     node.tell(c.CancelJobs([1, 3]))
     node.tell(c.AssignJobs(1, [4]))
@@ -177,7 +177,7 @@ def test_what_was_cancelled_or_assigned_elsewhere_is_passed_over(node: Node) -> 
     assert node.take_ids() == []
 
 
-def test_what_could_not_be_assigned_goes_to_the_front_in_order(node: Node) -> None:
+def test_requeued_jobs_go_to_the_front_in_order(node: Node) -> None:
     node.submit(3, "mail")
     node.submit(2, "report")
     node.submit(2, "mail", priority=1)
@@ -188,7 +188,7 @@ def test_what_could_not_be_assigned_goes_to_the_front_in_order(node: Node) -> No
     assert node.take_ids() == [6, 7, 1, 3, 4, 5]
 
 
-def test_who_took_first_may_give_back_first(node: Node) -> None:
+def test_jobs_keep_their_order_when_requeued_in_the_order_taken(node: Node) -> None:
     node.submit(3, "mail")
     node.submit(3, "report")
     node.submit(3, "mail", priority=1)
@@ -199,9 +199,9 @@ def test_who_took_first_may_give_back_first(node: Node) -> None:
     assert node.take_ids() == [7, 8, 9, 1, 2, 3, 4, 5, 6, 10, 11, 12]
 
 
-def test_what_comes_back_passes_nothing_that_was_never_taken(node: Node) -> None:
-    """A bulk stands before older jobs that were due in the same moment; there may be a million of
-    those, and it came from the front."""
+def test_requeued_jobs_stay_ahead_of_jobs_that_were_never_taken(node: Node) -> None:
+    """A block precedes older rows with the same due time. Its requeued jobs came from the front,
+    and must not be sorted in behind those rows, of which there may be a million."""
     for _ in range(3):
         node.submit(1, at_ms=2_000)  # 1 2 3: rows
     node.submit(blocks.BLOCK_JOBS_MIN, at_ms=2_000)
@@ -212,7 +212,7 @@ def test_what_comes_back_passes_nothing_that_was_never_taken(node: Node) -> None
 
 
 def test_a_follower_holds_no_row_that_the_leader_assigned(node: Node) -> None:
-    """It takes nothing itself, and rows hold payloads."""
+    """A follower never takes jobs, so stale rows would keep their payloads in memory."""
     node.submit(50, "mail", priority=1)
     node.submit(50, "report", "slow")
     jobs = list(node.state.tables.jobs.values())
@@ -237,7 +237,7 @@ def test_cancelled_rows_behind_a_waiting_head_are_not_kept(node: Node) -> None:
     assert node.take_ids() == [1]
 
 
-def test_lanes_that_are_empty_go_when_there_are_many(node: Node) -> None:
+def test_empty_lanes_are_pruned_when_there_are_many(node: Node) -> None:
     for number in range(1_500):
         node.submit(1, name=f"once-{number}")
         node.tell(c.CancelJobs(sorted(node.ready_ids())))
@@ -247,9 +247,9 @@ def test_lanes_that_are_empty_go_when_there_are_many(node: Node) -> None:
     assert [job.id for job in node.ready.take(node.ready.lanes_of(QUEUES, names), 10)] == [1_501]
 
 
-def test_an_entry_never_comes_back_to_life(node: Node) -> None:
-    """A follower may hold a job behind another one while the leader assigns it and it returns: as a
-    leader, it must not find it twice, or it would assign it twice."""
+def test_a_job_that_becomes_ready_again_is_queued_only_once(node: Node) -> None:
+    """A follower may still hold a stale entry of a job that the leader assigned and that is ready
+    again. If the follower became leader with both entries, it would assign the job twice."""
     node.submit(2)
     for attempt in range(1, 4):
         node.tell(c.AssignJobs(1, [2]))
@@ -292,7 +292,8 @@ steps = st.lists(
 def test_leader_and_follower_agree_with_the_state(
     monkeypatch: pytest.MonkeyPatch, block_jobs_min: int, script: list[tuple[str, int, int]]
 ) -> None:
-    """The leader takes and gives back, a follower only listens; both know every ready job once."""
+    """The leader takes and requeues jobs, and a follower only applies effects. Both must hold every
+    ready job exactly once."""
     monkeypatch.setattr(blocks, "BLOCK_JOBS_MIN", block_jobs_min)
     leader = Node()
     follower = ReadyQueues()
@@ -311,7 +312,7 @@ def test_leader_and_follower_agree_with_the_state(
     rebuilt.rebuild(leader.state)
     for other in (follower, rebuilt):
         found = other.take(other.lanes_of(*EVERYTHING), 1_000)
-        # Jobs of the same millisecond may stand in either order: as they came, or by id.
+        # Jobs of the same millisecond may be ordered by arrival or by id.
         assert [key(job) for job in found] == [key(job) for job in in_order]
         assert {job.id for job in found} == {job.id for job in in_order}
 
@@ -334,7 +335,7 @@ def ids_of(entry: QueueEntry) -> list[int]:
 
 
 def play(node: Node, kind: str, a: int, b: int) -> list[Effects]:  # noqa: PLR0912 - one per step
-    """One step on the leader; the effects that a follower sees."""
+    """Performs one step on the leader and returns the effects that a follower would see."""
     told: list[Effects] = []
 
     def tell(*commands: c.Command, after_ms: int = 0) -> None:
@@ -382,8 +383,8 @@ def play(node: Node, kind: str, a: int, b: int) -> list[Effects]:  # noqa: PLR09
     return told
 
 
-def test_what_is_moved_of_a_block_with_gaps_leaves_the_rest_countable() -> None:
-    """A lane that counted too few passed for empty, and its last jobs were never given out."""
+def test_moving_part_of_a_block_with_gaps_keeps_the_lane_count_right() -> None:
+    """A lane that undercounts would look empty, and its last jobs would never be assigned."""
     node = Node()
     node.submit(2 * blocks.BLOCK_JOBS_MIN)
     first, *gone, last = node.ready_ids()
@@ -398,14 +399,14 @@ def test_what_is_moved_of_a_block_with_gaps_leaves_the_rest_countable() -> None:
     assert len(lane) == 0
 
 
-def test_a_job_stands_behind_those_that_still_wait(node: Node) -> None:
-    """Whoever was cancelled, or was taken by another leader, is not before it any more."""
+def test_jobs_ahead_counts_only_jobs_that_still_wait(node: Node) -> None:
+    """Jobs that were cancelled or assigned by another leader do not count."""
     node.submit(30)
     last = node.state.tables.jobs[30]
     assert node.ready.jobs_ahead(last) == 29
     node.tell(c.CancelJobs([*range(1, 11), 15, 20]))
     assert node.ready.jobs_ahead(last) == 17
-    node.assign([node.state.tables.jobs[job_id] for job_id in range(11, 15)])  # as a follower hears
+    node.assign([node.state.tables.jobs[job_id] for job_id in range(11, 15)])  # as on a follower
     assert node.ready.jobs_ahead(last) == 13
     node.submit(30)
     newest = node.state.tables.jobs[60]
@@ -417,7 +418,7 @@ def test_a_job_stands_behind_those_that_still_wait(node: Node) -> None:
     assert node.ready.jobs_ahead(newest) == 14 + 27
 
 
-def test_thousands_that_share_nothing_find_their_lanes_one_round_after_the_other() -> None:
+def test_thousands_of_jobs_of_different_queues_are_enqueued_over_several_rounds() -> None:
     node, count = Node(), 7 * MIXED_AT_ONCE
     groups = [c.JobGroup(JobSpec("mail", f"q{n}"), [b""]) for n in range(count)]
     ready = node.ready
@@ -434,7 +435,7 @@ def test_thousands_that_share_nothing_find_their_lanes_one_round_after_the_other
     assert rounds > 1 and ready.can_start_now("new", "mail", 1)
 
 
-def test_what_a_busy_worker_leaves_finds_its_lane_in_portions() -> None:
+def test_the_jobs_of_a_removed_worker_are_requeued_in_portions() -> None:
     node, count = Node(), 2 * PLAIN_AT_ONCE + 1
     node.submit(count)
     node.assign(node.take(count))
@@ -459,27 +460,27 @@ def submit_placed(node: Node, zones: int) -> None:
         node.ready.begin_round(node.now_ms)
 
 
-def test_jobs_that_want_very_many_different_things_are_all_found() -> None:
+def test_jobs_with_many_different_requirements_are_all_found() -> None:
     node, zones = Node(), 3 * PRUNE_THRESHOLD_MIN
     submit_placed(node, zones)
     waiting = [lane.head() for lane in node.ready.all_placed()]
     assert [head[2] for head in waiting if head is not None] == [*range(1, zones + 1)]
 
 
-def test_what_jobs_wanted_that_are_gone_is_forgotten_together() -> None:
+def test_lanes_of_cancelled_jobs_with_requirements_are_cleaned_in_batches() -> None:
     node, zones = Node(), 2 * STALE_ROWS_MIN
     submit_placed(node, zones)
     lanes = list(node.ready.all_placed())
     node.tell(c.CancelJobs([*range(2, 1 + STALE_ROWS_MIN)]))
-    assert not any(lane.is_empty for lane in lanes)  # nobody looked at a thousand lanes
+    assert not any(lane.is_empty for lane in lanes)  # the lanes have not been scanned yet
     node.tell(c.CancelJobs([1 + STALE_ROWS_MIN, 2 + STALE_ROWS_MIN]))
     assert any(lane.is_empty for lane in lanes)
-    node.tell(c.CancelJobs([zones]))  # they are looked at in portions
+    node.tell(c.CancelJobs([zones]))  # triggers the next portion of the scan
     gone = [number for number, lane in enumerate(lanes, 1) if lane.is_empty]
     assert gone == [*range(2, 3 + STALE_ROWS_MIN)]
 
 
-def test_jobs_of_two_kinds_in_turn_and_blocks_with_keys_come_in_small_portions() -> None:
+def test_mixed_jobs_and_blocks_with_keys_are_enqueued_in_small_portions() -> None:
     node, count = Node(), 3 * MIXED_AT_ONCE
     groups = [c.JobGroup(JobSpec("mail", QUEUES[n % 2]), [b""]) for n in range(count)]
     turning = node.tell(c.SubmitJobs(groups)).jobs_ready

@@ -1,4 +1,4 @@
-"""Who asks for a release waits for its workers, and not for ever."""
+"""Tests that jobs pinned to a release wait for a worker of that release, but not forever."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_jobs_wait_for_their_release_and_start_together() -> None:
 
 
 @virtual
-async def test_who_has_waited_for_an_hour_fails_and_says_why() -> None:
+async def test_a_job_expires_after_an_hour_without_a_worker_of_its_release() -> None:
     rig = Rig()
     await lead(rig)
     await rig.worker(500, of("old"))
@@ -73,7 +73,7 @@ async def test_who_has_waited_for_an_hour_fails_and_says_why() -> None:
 
 
 @virtual
-async def test_a_release_whose_workers_are_busy_is_there() -> None:
+async def test_jobs_do_not_expire_while_the_workers_of_their_release_are_busy() -> None:
     rig = Rig()
     await lead(rig)
     await rig.worker(1, of("new"))

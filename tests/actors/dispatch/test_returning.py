@@ -1,4 +1,4 @@
-"""Jobs that an undo brings back stand where they stood, also in the line of their customer."""
+"""Tests that jobs restored by an undo regain their position in the queue and within their key."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Node:
         return results[0]
 
     def submit(self, customers: list[int], priority: int = 5, expires_at_ms: int = 0) -> None:
-        """A job for each: 0 is nobody."""
+        """Submits one job for each customer number. The number 0 gives a job without a key."""
         spec = JobSpec("mail", priority=priority)
         jobs = c.SubmitJobs([c.JobGroup(spec, [b""] * len(customers), 0, expires_at_ms)])
         self.tell(jobs, *([KeyJobs(CUSTOMERS, customers)] if any(customers) else []))
@@ -77,7 +77,7 @@ class Node:
 
 @pytest.mark.parametrize("count", [3, 300], ids=["rows", "blocks"])
 @pytest.mark.parametrize(("level", "keeps_place"), [(HIGHEST_LEVEL, True), (LEVEL_10, False)])
-def test_a_purge_is_taken_back_before_what_came_since(
+def test_jobs_of_an_undone_purge_go_before_newer_jobs(
     count: int, level: int, keeps_place: bool
 ) -> None:
     node = Node(level=level)
@@ -90,8 +90,8 @@ def test_a_purge_is_taken_back_before_what_came_since(
     assert node.start(2 * count) == (purged + later if keeps_place else later + purged)
 
 
-def test_a_job_that_may_wait_for_so_long_is_as_much_younger_as_it_was_away() -> None:
-    """Its retries may wait for as long as lies between the two moments."""
+def test_undo_shifts_the_due_time_and_a_relative_expiry_by_the_same_amount() -> None:
+    """The difference between the two timestamps is how long each retry may wait."""
     node = Node()
     node.submit([0], expires_at_ms=mark_as_computed(60_000))
     (job,) = node.state.tables.jobs.values()

@@ -1,4 +1,4 @@
-"""A queue that is shared by a key: nobody waits behind the backlog of another."""
+"""Tests fair sharing: no key or tenant waits behind the backlog of another."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cluster.policy.dispatch.fair_sharing import Shares
 
 
 async def worked_off(rig: Rig, names: dict[int, str], run_s: dict[str, float], count: int) -> str:
-    """Who started, in order, on four slots; the jobs of each run for so long."""
+    """Runs `count` jobs on four slots and returns their owners' names in starting order."""
     worker_id, sink = await rig.worker(4, WORKER)
 
     async def run(job_id: int, attempt: int) -> None:
@@ -35,7 +35,7 @@ async def worked_off(rig: Rig, names: dict[int, str], run_s: dict[str, float], c
 
 
 @virtual
-async def test_who_comes_late_does_not_wait_for_the_backlog_of_others() -> None:
+async def test_a_late_key_does_not_wait_for_the_backlog_of_another() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     await rig.proposer.propose(SetLimit("queue", "default", fair_by="customer"))
@@ -65,7 +65,7 @@ async def test_running_time_counts_and_weights_are_kept() -> None:
     await rig.resign()
 
 
-def test_nobody_saves_up_by_not_asking() -> None:
+def test_an_idle_key_saves_up_no_share() -> None:
     shares = Shares()
     shares.join("a")
     for job_id in range(100):
@@ -77,7 +77,7 @@ def test_nobody_saves_up_by_not_asking() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_jobs_that_end_together_are_paid_for_as_one_by_one(seed: int) -> None:
+def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: int) -> None:
     rng, together, apart = random.Random(seed), Shares(), Shares()
     running: list[int] = []
     for first in range(0, 2_000, 100):
@@ -100,7 +100,7 @@ def test_jobs_that_end_together_are_paid_for_as_one_by_one(seed: int) -> None:
 @pytest.mark.parametrize(("weight", "wanted"), [(0, 30), (4, 60)])
 @virtual
 async def test_tenants_share_workers(weight: int, wanted: int) -> None:
-    """However many queues one has, and whatever priority it claims."""
+    """A tenant's share depends neither on its number of queues nor on its jobs' priority."""
     rig = Rig()
     await rig.lead([rig.dispatcher])
     first = Key("first", b"1" * 32, "admin")
@@ -112,7 +112,7 @@ async def test_tenants_share_workers(weight: int, wanted: int) -> None:
     for name, queues, priority in (
         ("r", [f"red.{n}" for n in range(4)], 1),
         ("b", ["blue.mail"], 5),
-        ("-", ["mail.high"], 5),  # of nobody, whatever stands before the dot
+        ("-", ["mail.high"], 5),  # belongs to no tenant, despite the dot
     ):
         for queue in queues:
             group = JobGroup(JobSpec("work", queue, priority=priority), [b"null"] * 100)

@@ -1,4 +1,4 @@
-"""Submissions of one job each share their assignment, and their clients share log entries."""
+"""Tests that single-job submissions share an assignment, and that clients share log entries."""
 
 from __future__ import annotations
 

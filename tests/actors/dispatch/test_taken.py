@@ -1,5 +1,7 @@
-"""Jobs are given out as they stand in their blocks. A leader that looks at a row of each is the
-model, whatever befalls them on their way."""
+"""Tests that assigning jobs straight from blocks behaves like assigning them from rows.
+
+The reference is a leader that creates a row for each job that it takes.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ SPEC = WorkerSpec("w", 400, ("default",), ("work", "play"))
 
 
 class Sink(FakeSink):
-    """Also remembers the columns, and how often nobody had to look at a row."""
+    """Also records the columns, and counts the assignments that needed no rows."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,7 +44,7 @@ class Sink(FakeSink):
 
 
 class Story:
-    """What happens next depends on the seed alone, and on what has happened."""
+    """A random scenario that is determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
@@ -77,7 +79,7 @@ class Story:
         self.rig.proposer.propose(command).add_done_callback(lambda answer: answer.exception())
 
     def _some(self) -> list[int]:
-        """Neighbours."""
+        """Returns a random run of consecutive job ids."""
         ids = sorted(self.rig.raft.state.tables.jobs)
         at = self.chance.randrange(len(ids) + 1)
         return ids[at : at + self.chance.choice((1, 1, 3, 30))]
@@ -99,7 +101,7 @@ class Story:
             case 8 if some := self._some():
                 self._propose(HoldJobs(some, rig.raft.now_ms + chance.randrange(50)))
             case 9 if some := self._some():
-                assert rig.raft.state.tables.jobs[some[0]].id == some[0]  # somebody looks
+                assert rig.raft.state.tables.jobs[some[0]].id == some[0]  # creates the job's row
             case 10 | 11:
                 rig.log.held = chance.random() < 0.5
                 rig.log.commit(len(rig.log.pending))
@@ -127,7 +129,7 @@ def play(seed: int) -> tuple[Any, int]:
     return found[0]
 
 
-def test_jobs_without_rows_take_the_same_ways(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dispatch_from_blocks_matches_dispatch_from_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     together, seeds = 0, nightly.size(20, 60)
     for seed in range(seeds):
         told, count = play(seed)
@@ -138,7 +140,7 @@ def test_jobs_without_rows_take_the_same_ways(monkeypatch: pytest.MonkeyPatch) -
     assert together > seeds
 
 
-def test_parts_of_what_was_taken_are_in_order() -> None:
+def test_slices_of_taken_jobs_keep_their_order() -> None:
     rig_ids = [range(1, 9), range(20, 31), range(40, 41)]
     jobs: Any = TakenJobs([waiting_job_ranges.BlockRun(None, ids) for ids in rig_ids])  # type: ignore[arg-type]
     every = [job_id for ids in rig_ids for job_id in ids]
@@ -149,7 +151,7 @@ def test_parts_of_what_was_taken_are_in_order() -> None:
     assert [*joined(jobs[:3], (), jobs[3:]).ids()] == every  # type: ignore[attr-defined]
 
 
-def test_a_block_keeps_what_befell_those_that_were_taken_and_nothing_of_others() -> None:
+def test_a_block_keeps_removed_rows_only_for_taken_jobs() -> None:
     state = State()
     submit = SubmitJobs([JobGroup(JobSpec("work"), [b"null"] * 40)])
     apply(state, Batch(1, 1_000, [submit]))

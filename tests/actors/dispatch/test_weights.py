@@ -1,4 +1,4 @@
-"""Queues share busy workers by their weights."""
+"""Tests that queues share busy workers in proportion to their weights."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from cluster.machine.shared_value_types import JobSpec
 
 @pytest.mark.parametrize("is_keyed", [False, True])
 @virtual
-async def test_a_queue_gets_as_much_as_it_weighs(is_keyed: bool) -> None:
-    """Its jobs came later and take twice as long: running time counts, not jobs."""
+async def test_a_queue_gets_running_time_in_proportion_to_its_weight(is_keyed: bool) -> None:
+    """The weighted queue's jobs arrive later and run twice as long as the other queue's."""
     rig, rng = Rig(), random.Random(5)
     await rig.lead([rig.dispatcher])
     await rig.proposer.propose(SetLimit("queue", "paid", weight=3))

@@ -1,4 +1,4 @@
-"""A node that lacks history: whom it asks, how fast, and what it does when nobody has it."""
+"""Tests how a node fetches missing history: from which members, how fast, and if none has it."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from cluster.history.transfer.transfer_message import TransferCodec, TransferMes
 
 PIECE_BYTES = 1_000
 HOUR_S = 3_600
-GOOD = b""  # in a script: a piece as it should be
+GOOD = b""  # in a script: a valid piece
 
 
 class FakeHistory:
-    """Has the gaps that it is given, and takes pieces of ten entries each."""
+    """A history with the given gaps. Each stored piece fills up to ten log entries."""
 
     def __init__(self, *lacks: Gap) -> None:
         self.gaps = list(lacks)
@@ -99,7 +99,7 @@ class FakeRaft:
 
 
 class Members:
-    """The histories of other members: by name what they lack; what else they do is a script."""
+    """Fake peers. `lacking` holds each peer's gaps, and `scripts` its next responses or errors."""
 
     def __init__(self, **lacking: list[tuple[int, int]]) -> None:
         self.lacking = lacking
@@ -137,7 +137,7 @@ class Members:
 
 
 class World:
-    """A fetcher at work."""
+    """A supervised `Fetcher` with a fake history and fake peers."""
 
     def __init__(self, history: FakeHistory, members: Members, rate: float = 1e9) -> None:
         self.history, self.members = history, members
@@ -163,7 +163,7 @@ async def test_a_complete_history_asks_nobody_and_never_ticks() -> None:
     await asyncio.sleep(HOUR_S)
     assert world.members.asked == []
     assert world.fetcher.activity == "complete"
-    world.history.skip(Gap(1, 0, 5, 9))  # and is awake at once when something lacks
+    world.history.skip(Gap(1, 0, 5, 9))  # a new gap wakes the fetcher immediately
     begun_s = loop.time()
     await asyncio.sleep(0.1)
     assert world.history.times[0] == begun_s
@@ -185,7 +185,7 @@ async def test_followers_are_asked_before_the_leader_and_for_what_they_have() ->
 
 
 @virtual
-async def test_another_member_goes_on_where_one_died() -> None:
+async def test_another_member_continues_where_a_failed_one_stopped() -> None:
     members = Members(a=[], b=[], c=[])
     members.scripts["a"] = [GOOD, GOOD, PeerRequestError("connection lost")]
     world = await World(FakeHistory(Gap(1, 0, 50, 9)), members).run(5)
@@ -225,7 +225,7 @@ async def test_a_damaged_piece_is_asked_for_again_and_then_of_another_member() -
 
 
 @virtual
-async def test_a_member_without_time_is_waited_for_but_not_for_ever() -> None:
+async def test_a_busy_member_is_retried_but_not_forever() -> None:
     members = Members(a=[], b=[], c=[])
     busy = PeerBusyError("others are being given history")
     members.scripts["a"] = [busy] * 3
@@ -241,7 +241,7 @@ async def test_a_member_without_time_is_waited_for_but_not_for_ever() -> None:
 
 
 @virtual
-async def test_the_pace_is_kept_by_bytes_and_by_rows() -> None:
+async def test_fetching_keeps_to_the_byte_rate() -> None:
     world = await World(FakeHistory(Gap(1, 0, 1_000, 9)), Members(a=[], b=[], c=[]), 500).run(100)
     steps = [late - early for early, late in pairwise(world.history.times)]
     assert steps, "nothing was fetched"
@@ -265,7 +265,7 @@ async def test_nothing_is_fetched_at_pace_zero_or_before_the_node_has_caught_up(
 
 
 @virtual
-async def test_what_nobody_would_keep_is_not_asked_for() -> None:
+async def test_gaps_older_than_the_retention_are_not_fetched() -> None:
     history = FakeHistory(Gap(1, 0, 20, 9), Gap(30, 0, 40, 99))
     history.since_ms = 50
     world = await World(history, Members(a=[], b=[], c=[])).run(5)
@@ -275,7 +275,7 @@ async def test_what_nobody_would_keep_is_not_asked_for() -> None:
 
 
 @virtual
-async def test_what_nobody_has_is_told_once_and_asked_for_now_and_then() -> None:
+async def test_a_gap_that_no_member_can_fill_is_logged_once_and_retried() -> None:
     told: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: told.append(record.getMessage())  # type: ignore[method-assign]

@@ -1,4 +1,4 @@
-"""What goes into the history: every finished job, and what schedules did but for launches."""
+"""Tests that the history records all finished jobs, and all schedule events except launches."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def test_jobs_and_events_of_schedules_are_written_once_each() -> None:
 
 
 @virtual
-async def test_a_job_that_comes_back_and_ends_in_one_entry_has_all_its_ends() -> None:
+async def test_a_job_restored_and_cancelled_in_one_entry_has_every_outcome_recorded() -> None:
     rig, history = Rig(), Recorder()
     HistoryRecorder(rig.raft, cast(History, history))
     await rig.lead([])
@@ -96,7 +96,7 @@ async def test_a_job_that_comes_back_and_ends_in_one_entry_has_all_its_ends() ->
 
 
 @virtual
-async def test_deleted_tenants_are_erased_also_where_a_snapshot_tells_of_them() -> None:
+async def test_a_deleted_tenant_is_also_erased_on_a_node_that_restores_a_snapshot() -> None:
     rig, history, other = Rig(), Recorder(), Recorder()
     HistoryRecorder(rig.raft, cast(History, history))
     await rig.lead([])

@@ -1,4 +1,4 @@
-"""A backup scheduler on a backup folder of its own, with as much of a node as it needs."""
+"""Test rig: a backup scheduler with its own backup folder and a minimal fake node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorate.testing.simulation.node_clock import SimClock
 
 CLUSTER = b"c" * 16
 STORE = "memory://bucket"
-DIGEST = 7  # after every entry
+DIGEST = 7  # the state's digest after every entry
 
 
 class FakeConsensus:
@@ -60,7 +60,7 @@ class FakeRaft:
         self._listener = listener
 
     def on_restored(self, listener: Callable[[State], None]) -> None:
-        """It never is."""
+        """Does nothing, because this node never restores a snapshot."""
 
     def folders(self) -> tuple[int, set[str]]:
         return self.epoch, self.known
@@ -80,7 +80,7 @@ class FakeRaft:
 
 
 class FakeHistory:
-    """One without a job, that lacks those of some log entries all the same."""
+    """An empty history that reports the given ranges of log entries as missing."""
 
     def __init__(self, *lacks: tuple[int, int]) -> None:
         self.lacks = lacks
@@ -96,7 +96,7 @@ class FakeHistory:
 
 
 class Rig:
-    """A backup scheduler that makes one turn when the test says so."""
+    """A backup scheduler that runs one iteration for each call of `turn`."""
 
     def __init__(
         self, root: Path, applied: int, folders: str, store: str = "", keep: int = 7,
@@ -115,7 +115,7 @@ class Rig:
         await self.backup_scheduler.run_once()
 
     async def sent(self) -> None:
-        """A turn that sends what there is, and the end of that."""
+        """Runs an iteration that uploads to the store, and waits for the upload to finish."""
         self.backup_scheduler._upload_at = 0.0
         await self.turn()
         assert self.backup_scheduler._upload_task is not None
@@ -142,7 +142,7 @@ class Rig:
 
 
 async def lived(root: Path, entries: int = 50, folders: str = "abc", store: str = "") -> Rig:
-    """A cluster that kept its log and wrote a whole backup, and is gone."""
+    """Returns the rig of a stopped cluster that archived its log and wrote a full backup."""
     old = Rig(root, 1, folders, store)
     old.raft.is_leader = True
     await old.turn()

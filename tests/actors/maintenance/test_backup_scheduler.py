@@ -1,4 +1,4 @@
-"""Backups by themselves: whose backup folder it is, and that nothing waits for anything slow."""
+"""Tests automatic backups: which cluster owns a backup folder, and slow or failing stores."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ def looks_each_turn(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def without_mark(old: Rig) -> None:
-    """As an earlier release left it."""
+    """Removes the owner file, which earlier releases did not write."""
     (old.backup_folder.folder / OWNER_FILE).unlink()
 
 
-async def test_the_first_life_marks_the_shelf_and_keeps_all(tmp_path: Path) -> None:
+async def test_a_new_cluster_claims_the_folder_and_archives_its_whole_log(tmp_path: Path) -> None:
     rig = await lived(tmp_path)
     assert rig.mark() == FolderOwner(1, ("a", "b", "c"))
     assert rig.kept() == list(range(2, 52))
@@ -58,7 +58,7 @@ async def test_a_cluster_that_lost_its_data_leaves_the_old_backups_alone(
     assert str(new.backup_folder.folder) in told
 
 
-async def test_a_shelf_without_a_mark_is_refused_by_how_far_it_reaches(tmp_path: Path) -> None:
+async def test_an_unclaimed_folder_that_is_ahead_of_the_log_is_refused(tmp_path: Path) -> None:
     old = await lived(tmp_path)
     without_mark(old)
     before = old.files()
@@ -71,7 +71,7 @@ async def test_a_shelf_without_a_mark_is_refused_by_how_far_it_reaches(tmp_path:
     assert new.files() == before
 
 
-async def test_a_shelf_of_an_earlier_release_is_gone_on_with(tmp_path: Path) -> None:
+async def test_a_folder_of_an_earlier_release_is_adopted(tmp_path: Path) -> None:
     without_mark(await lived(tmp_path))
     new = Rig(tmp_path, 51, "abc")
     await new.turn()
@@ -81,10 +81,10 @@ async def test_a_shelf_of_an_earlier_release_is_gone_on_with(tmp_path: Path) -> 
     assert new.mark().folders == ("a", "b", "c")
 
 
-async def test_data_that_went_back_in_time_is_not_kept_between_what_came_after(
+async def test_a_cluster_that_was_rolled_back_refuses_its_newer_backup_folder(
     tmp_path: Path,
 ) -> None:
-    """The same folders, but older: all disks were put back to an image of theirs."""
+    """The data folders are the same but older, as if all disks were restored from images."""
     old = await lived(tmp_path)
     old.backup_folder.path_for(51, 1_000).write_bytes(b"")
     new = Rig(tmp_path, 30, "abc")
@@ -92,7 +92,7 @@ async def test_data_that_went_back_in_time_is_not_kept_between_what_came_after(
     assert new.refused == 1
 
 
-async def test_who_is_behind_learns_what_there_is_before_it_judges(tmp_path: Path) -> None:
+async def test_a_lagging_node_catches_up_before_it_judges_the_folder(tmp_path: Path) -> None:
     old = await lived(tmp_path)
     old.backup_folder.path_for(51, 1_000).write_bytes(b"")
     late = Rig(tmp_path, 30, "a")
@@ -117,7 +117,7 @@ async def test_a_cluster_that_does_not_know_its_folders_yet_waits(tmp_path: Path
     assert rig.kept() == [2, 3, 4]
 
 
-async def test_new_members_are_added_to_the_mark(tmp_path: Path) -> None:
+async def test_new_members_are_added_to_the_owner_file(tmp_path: Path) -> None:
     rig = await lived(tmp_path)
     rig.raft.epoch, rig.raft.known = 3, set("abcd")
     await rig.turn()
@@ -128,7 +128,7 @@ async def test_new_members_are_added_to_the_mark(tmp_path: Path) -> None:
     assert rig.mark().epoch == 3
 
 
-async def test_once_the_old_shelf_is_moved_away_a_new_one_begins(tmp_path: Path) -> None:
+async def test_a_new_folder_is_started_once_the_refused_one_is_moved_away(tmp_path: Path) -> None:
     old = await lived(tmp_path)
     new = Rig(tmp_path, 5, "xyz")
     new.raft.is_leader = True
@@ -142,7 +142,7 @@ async def test_once_the_old_shelf_is_moved_away_a_new_one_begins(tmp_path: Path)
     assert [full.index for full in new.backup_folder.full_backups()] == [7]
 
 
-async def test_a_shelf_that_is_moved_away_under_a_living_keeper_begins_anew(tmp_path: Path) -> None:
+async def test_a_folder_that_is_moved_away_while_in_use_is_recreated(tmp_path: Path) -> None:
     rig = await lived(tmp_path)
     await rig.turn()
     rig.raft.apply(1)
@@ -154,7 +154,7 @@ async def test_a_shelf_that_is_moved_away_under_a_living_keeper_begins_anew(tmp_
     assert rig.mark().folders == ("a", "b", "c")
 
 
-async def test_a_mark_that_cannot_be_read_is_a_failure_and_nothing_is_written(
+async def test_an_unreadable_owner_file_is_a_failure_and_nothing_is_written(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     old = await lived(tmp_path)
@@ -170,7 +170,7 @@ async def test_a_mark_that_cannot_be_read_is_a_failure_and_nothing_is_written(
     assert "unreadable" in caplog.text
 
 
-async def test_another_lifes_objects_stay_in_the_store(tmp_path: Path) -> None:
+async def test_the_objects_of_another_incarnation_stay_in_the_store(tmp_path: Path) -> None:
     store = Store(f"{STORE}/{CLUSTER.hex()}")
     await lived(tmp_path / "old", store=STORE)
     before = store.sizes()
@@ -191,7 +191,7 @@ async def test_another_lifes_objects_stay_in_the_store(tmp_path: Path) -> None:
     assert {name.split("-")[0] for name in store.sizes()} == {OWNER_FILE, "full", "log"}
 
 
-async def test_a_store_without_a_mark_is_refused_by_its_names(tmp_path: Path) -> None:
+async def test_an_unclaimed_store_that_is_ahead_of_the_log_is_refused(tmp_path: Path) -> None:
     store = Store(f"{STORE}/{CLUSTER.hex()}")
     await lived(tmp_path / "old", store=STORE)
     store.remove([OWNER_FILE])
@@ -205,7 +205,7 @@ async def test_a_store_without_a_mark_is_refused_by_its_names(tmp_path: Path) ->
     assert OWNER_FILE in store.sizes()
 
 
-async def test_a_slow_store_does_not_hold_up_the_kept_log(
+async def test_a_slow_store_does_not_block_log_archiving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keeping, "RETRY_S", 0.0)
@@ -222,7 +222,7 @@ async def test_a_slow_store_does_not_hold_up_the_kept_log(
     rig.raft.is_leader = True
     try:
         rig.raft.apply(2)
-        await rig.turn()  # the log is kept and sent
+        await rig.turn()  # archives the log and starts the upload
         assert await asyncio.to_thread(begun.wait, 60)
         for _ in range(3):
             rig.raft.apply(2)
@@ -243,14 +243,14 @@ REMOTE = "remote://alice:PASSWORD@host/backups"
 
 
 class LibraryError(Exception):
-    """As aiohttp's, which shows the request's headers."""
+    """An error whose repr shows the request's headers, as aiohttp's errors do."""
 
     def __repr__(self) -> str:
         return "LibraryError(headers={'Authorization': 'Basic YWxpY2U6UEFTU1dPUkQ='})"
 
 
 class Remote(MemoryFileSystem):  # type: ignore[misc]
-    """Connects when it is made; a connection that broke stays broken, as those of sftp:// do."""
+    """A file system that connects on creation and, like sftp://, never reconnects."""
 
     protocol = "remote"
     is_up = False
@@ -271,7 +271,7 @@ class Remote(MemoryFileSystem):  # type: ignore[misc]
         return super().ls(path, detail, **options)
 
 
-async def test_a_store_that_is_down_is_counted_told_and_tried_again(
+async def test_a_store_outage_is_counted_logged_and_retried(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     fsspec.register_implementation("remote", Remote, clobber=True)
@@ -293,7 +293,7 @@ async def test_a_store_that_is_down_is_counted_told_and_tried_again(
     assert rig.backup_scheduler.gauges()["keeper_store_files_sent"] == 2
 
 
-async def test_what_is_written_is_a_backup(tmp_path: Path) -> None:
+async def test_a_written_backup_passes_verification(tmp_path: Path) -> None:
     rig = await lived(tmp_path)
     (full,) = rig.backup_folder.full_backups()
     with open_bundle(full.path) as bundle:
@@ -301,7 +301,7 @@ async def test_what_is_written_is_a_backup(tmp_path: Path) -> None:
         assert bundle.manifest.index == full.index
 
 
-def test_a_log_goes_on_in_another_file_when_its_folder_is_gone(tmp_path: Path) -> None:
+def test_the_log_archive_starts_a_new_file_when_its_folder_is_gone(tmp_path: Path) -> None:
     log = LogArchiveWriter(tmp_path / "shelf")
     log.append([(1, 7, b"entry")])
     (tmp_path / "shelf").rename(tmp_path / "aside")

@@ -1,4 +1,4 @@
-"""Backups that fail are noticed: at the start, in a metric from the first second, as a warning."""
+"""Tests that failing backups are reported at startup, in a metric and as a warning."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def looks_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Moments:
-    """The clock that never jumps, moved by the test: what is told after a while takes none."""
+    """A monotonic clock that the test sets, so that delayed warnings need no real waiting."""
 
     now_ms = 0
 
@@ -75,7 +75,7 @@ async def test_a_folder_that_cannot_be_written_is_noticed_on_every_node(
         (errno.ESTALE, "check the disk or the mount"),
     ],
 )
-async def test_a_log_or_a_backup_that_cannot_be_written_is_told_with_the_cure(
+async def test_a_write_error_gives_a_warning_that_suggests_a_fix(
     code: int, cure: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keeping, "RETRY_S", 0.0)
@@ -100,7 +100,7 @@ async def test_a_log_or_a_backup_that_cannot_be_written_is_told_with_the_cure(
     assert rig.backup_scheduler.warnings() == []
 
 
-async def test_what_another_node_has_written_ends_the_warning(
+async def test_a_backup_by_another_node_clears_the_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Leadership has moved on from a node whose own backup failed."""
@@ -187,7 +187,7 @@ async def test_a_new_folder_that_cannot_be_written_refuses_the_start(tmp_path: P
         await node_with(data, place).start()
 
 
-async def test_one_that_is_merely_away_keeps_no_node_from_coming_back(tmp_path: Path) -> None:
+async def test_an_unavailable_known_folder_does_not_prevent_a_restart(tmp_path: Path) -> None:
     data, folder = tmp_path / "data", tmp_path / "backups"
     async with node_with(data, folder) as node:
         await node.ready()
@@ -196,7 +196,7 @@ async def test_one_that_is_merely_away_keeps_no_node_from_coming_back(tmp_path: 
     folder.touch()
     async with node_with(data, folder) as node:
         await node.ready()
-    (data / "backup-places.json").unlink()  # as an earlier release left it
+    (data / "backup-places.json").unlink()  # earlier releases did not write this file
     async with node_with(data, folder) as node:
         await node.ready()
 
@@ -214,7 +214,7 @@ async def test_a_folder_that_hangs_at_the_first_start_is_named(
         goes_on.set()
 
 
-async def test_the_node_warns_where_people_look(tmp_path: Path) -> None:
+async def test_backup_failures_appear_in_the_status_and_the_metrics(tmp_path: Path) -> None:
     import aiohttp
 
     data, folder = tmp_path / "data", tmp_path / "backups"

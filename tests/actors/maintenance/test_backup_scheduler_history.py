@@ -1,4 +1,4 @@
-"""Finished jobs in whole backups: a leader that lacks some replaces no backup that has them."""
+"""Tests that a leader with gaps in its history does not replace a more complete backup."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def indexes(rig: Rig) -> list[int]:
 
 
 def grow_old(rig: Rig, hours: float) -> None:
-    """The newest backup was written so long ago."""
+    """Makes the newest backup look as if it was written `hours` ago."""
     full = rig.backup_folder.full_backups()[-1]
     created_ms = rig.backup_scheduler._clock.now_ms() - round(hours * HOUR_MS)
     full.path.rename(rig.backup_folder.path_for(full.index, created_ms))
@@ -69,13 +69,13 @@ async def test_a_leader_that_lacks_history_leaves_the_better_backup_the_newest(
 
 async def test_the_better_backup_stays_in_the_store(tmp_path: Path) -> None:
     whole = leading(tmp_path / "a", 10, store=STORE)
-    for _ in range(3):  # it looks, writes and sends
+    for _ in range(3):  # one iteration each to check, write and upload
         await whole.sent()
     lacking = leading(tmp_path / "b", 20, (1, 10), store=STORE)
     await lacking.sent()
     await lacking.turn()
     assert indexes(lacking) == [], "the newest lies in the store"
-    lacking.backup_scheduler._gap_at = 15  # no log leads on from it
+    lacking.backup_scheduler._gap_at = 15  # the archived log has a gap after the stored backup
     await lacking.turn()
     await lacking.sent()
     names = fsspec.filesystem("memory").ls(f"/bucket/{lacking.backup_folder.folder.name}")

@@ -1,4 +1,4 @@
-"""Backups by themselves while clocks, folders and snapshots are bad, and after that."""
+"""Tests automatic backups during and after faults of clocks, folders and snapshots."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ def looks_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
 
 
-async def test_a_gap_in_the_kept_log_is_closed_by_a_whole_backup(
+async def test_a_gap_in_the_archived_log_triggers_a_full_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By whoever leads when the folder is back: all nodes that could not write know of the gap."""
+    """Every node that could not write knows of the gap, so any later leader takes the backup."""
     monkeypatch.setattr(keeping, "RETRY_S", 0.0)
     monkeypatch.setattr(keeping, "WAITING_BYTES_MAX", 20)
     rig = await lived(tmp_path, 3)
@@ -48,7 +48,7 @@ async def test_a_gap_in_the_kept_log_is_closed_by_a_whole_backup(
 
 
 async def test_a_backup_from_the_future_stops_no_others(tmp_path: Path) -> None:
-    """A wrong clock was believed and put right."""
+    """The clock was far ahead during one backup and has since been corrected."""
     rig = Rig(tmp_path, 30, "abc", keep=1)
     rig.raft.is_leader = True
     clock = cast(SimClock, rig.backup_scheduler._clock)
@@ -66,7 +66,7 @@ async def test_a_backup_from_the_future_stops_no_others(tmp_path: Path) -> None:
     assert 0 <= rig.backup_scheduler.gauges()["keeper_newest_backup_age_seconds"] < 10**6
 
 
-async def test_who_leads_no_more_tells_the_age_of_what_others_write(
+async def test_a_former_leader_reports_the_age_of_the_new_leaders_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keeping, "RETRY_S", 0.0)
@@ -81,8 +81,8 @@ async def test_who_leads_no_more_tells_the_age_of_what_others_write(
     assert before.backup_scheduler.gauges()["keeper_newest_backup_age_seconds"] < 10**6
 
 
-async def test_old_backups_in_an_own_folder_do_not_pass_for_the_newest(tmp_path: Path) -> None:
-    """A node that led long ago, and has just been restarted: the store knows of newer ones."""
+async def test_old_local_backups_are_not_mistaken_for_the_newest(tmp_path: Path) -> None:
+    """A node that led long ago has just restarted, and the store holds newer backups."""
     await lived(tmp_path / "before", store=STORE)
     now = Rig(tmp_path / "now", 60, "abc", STORE)
     now.raft.is_leader = True
@@ -129,10 +129,10 @@ async def test_a_folder_that_hangs_does_not_keep_a_node_from_stopping(
         goes_on.set()
 
 
-async def test_a_rotten_snapshot_is_no_backup_and_drives_none_out(
+async def test_a_corrupt_snapshot_fails_the_backup_and_replaces_no_older_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Without new entries the file of an earlier snapshot is what is backed up."""
+    """If there are no new entries, the backup reuses the file of an earlier snapshot."""
     await lived(tmp_path)
     rig = Rig(tmp_path, 51, "abc", keep=1)
     rig.raft.is_leader = True
@@ -153,10 +153,10 @@ async def test_a_rotten_snapshot_is_no_backup_and_drives_none_out(
     assert "is damaged" in caplog.text
 
 
-async def test_what_is_logged_while_a_backup_is_written_is_kept(
+async def test_entries_applied_during_a_full_backup_are_archived(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else each backup would leave a gap that asks for the next one, and the old ones would go."""
+    """Otherwise each backup would leave a gap that triggers the next and evicts the old ones."""
     monkeypatch.setattr(keeping, "FLUSH_S", 0.001)
     rig = Rig(tmp_path, 1, "abc")
     rig.raft.is_leader = True
@@ -181,7 +181,7 @@ async def test_what_is_logged_while_a_backup_is_written_is_kept(
     assert rig.backup_scheduler.counts["backups_written"] == 1
 
 
-async def test_what_a_new_life_replays_is_no_gap(
+async def test_entries_replayed_after_a_restart_are_not_a_gap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keeping, "WAITING_BYTES_MAX", 20)
@@ -209,10 +209,10 @@ async def test_a_log_that_cannot_be_closed_does_not_keep_a_node_from_stopping(
     assert "the mount is gone" in caplog.text
 
 
-def test_a_file_that_fails_to_close_is_closed(
+def test_a_file_descriptor_is_not_reused_after_a_failed_close(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its number is the next file's, which nothing of the log may get into."""
+    """The next file that is opened gets the same descriptor, and must not receive log entries."""
     kept, close = LogArchiveWriter(tmp_path), os.close
     kept.append([(1, 7, b"one")])
 

@@ -1,4 +1,4 @@
-"""The kept log of a cluster whose nodes all died before they had written the last second of it."""
+"""Tests the log archive after all nodes crashed before they had flushed its last second."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cluster.actors.maintenance import backup_scheduler as keeping
 from cluster.machine.state import State
 
 
-async def test_entries_that_a_snapshot_has_outrun_are_a_gap_that_a_whole_backup_closes(
+async def test_unarchived_entries_before_a_snapshot_trigger_a_full_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
@@ -28,10 +28,10 @@ async def test_entries_that_a_snapshot_has_outrun_are_a_gap_that_a_whole_backup_
     assert [full.index for full in now.backup_folder.full_backups()] == [1, 10], "one is enough"
 
 
-async def test_entries_that_are_none_of_the_state_are_no_gap(
+async def test_raft_internal_entries_are_not_a_gap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Consensus has its own between those that are kept; the digest tells."""
+    """Raft's own entries are not archived. An unchanged digest shows that nothing is missing."""
     monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
     await lived(tmp_path, 3)
     now = Rig(tmp_path, 9, "abc")

@@ -1,4 +1,4 @@
-"""Each queue keeps its own dead letters, and what is dropped is counted and said."""
+"""Tests that dead letters are limited per queue, and that dropped ones are counted and logged."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 
 async def bury(rig: Rig, queue: str, count: int) -> list[int]:
-    """Let jobs of a queue die; their ids."""
+    """Turns `count` new jobs of `queue` into dead letters and returns their ids."""
     spec = WorkerSpec("w", count, (queue,), ("work",), {}, 10_000, "")
     worker_id, sink = await rig.worker(count, spec)
     first = await rig.submit(count, JobSpec("work", queue=queue, max_retries=0))
@@ -53,7 +53,7 @@ async def test_one_queues_failures_push_out_none_of_anothers(
 
 
 @virtual
-async def test_what_is_dropped_again_and_again_is_said_once_a_minute(
+async def test_repeated_drops_are_logged_once_a_minute(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING, "quorate.janitor")
@@ -80,7 +80,7 @@ async def test_all_queues_together_are_bounded() -> None:
 
 
 @virtual
-async def test_the_first_to_have_died_leaves_first_also_after_a_snapshot() -> None:
+async def test_dead_letters_stay_in_order_of_failure_after_a_snapshot() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     spec = JobSpec("work", queue="ours", max_retries=0)
@@ -108,7 +108,7 @@ async def test_the_first_to_have_died_leaves_first_also_after_a_snapshot() -> No
         ((10, 10, 10), {}),
     ],
 )
-def test_those_with_the_most_give(counts: tuple[int, ...], given: dict[str, int]) -> None:
+def test_the_largest_queues_are_purged(counts: tuple[int, ...], given: dict[str, int]) -> None:
     queues = {name: range(count) for name, count in zip("abc", counts, strict=True)}
     assert purge_counts_by_tenant(queues, (), 1_000, 1_000) == given
 

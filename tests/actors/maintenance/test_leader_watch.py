@@ -1,4 +1,4 @@
-"""A node that has known no leader for a while says so, with whom it reaches."""
+"""Tests that a node without a leader logs a warning that names the unreachable voters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def watched() -> tuple[Rig, LeaderWatch]:
 
 
 @virtual
-async def test_an_election_is_not_worth_a_line(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_short_election_logs_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     rig, watch = watched()
     await asyncio.sleep(GRACE_S / 2)
     rig.log.become(Role.LEADER)
@@ -33,7 +33,7 @@ async def test_an_election_is_not_worth_a_line(caplog: pytest.LogCaptureFixture)
 
 
 @virtual
-async def test_what_lasts_is_told_with_who_is_there_and_when_it_is_over(
+async def test_a_long_leaderless_period_and_its_end_are_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     rig, watch = watched()
@@ -55,7 +55,7 @@ async def test_what_lasts_is_told_with_who_is_there_and_when_it_is_over(
 
 
 @virtual
-async def test_a_node_that_nobody_has_added_says_how(
+async def test_a_node_that_is_not_a_member_logs_how_to_add_it(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, watch = watched()
@@ -68,7 +68,7 @@ async def test_a_node_that_nobody_has_added_says_how(
 
 
 @virtual
-async def test_a_lead_lost_to_a_loop_that_stood_still_names_the_cause(
+async def test_leadership_lost_to_a_blocked_event_loop_logs_the_cause(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     rig, stood_s = Rig(), 0.4

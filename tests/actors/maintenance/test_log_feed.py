@@ -1,4 +1,4 @@
-"""What somebody hears who applies the log beside the cluster."""
+"""Tests the stream of applied log entries that a rehearsal replays outside the cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Raft:
         )
 
     async def between_entries(self) -> None:
-        """No entry is booked in part."""
+        """Returns immediately, because no entry is ever partly applied here."""
 
     def forget(self, *listeners: Callable[..., None]) -> None:
         for each in listeners:
@@ -40,7 +40,7 @@ def feed_of(raft: Raft, after: int) -> LogFeed:
     return LogFeed(cast(RaftState, raft), after)
 
 
-async def test_what_is_old_comes_without_digests_and_then_the_new(
+async def test_past_entries_come_first_and_without_digests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     raft = Raft(monkeypatch)
@@ -54,7 +54,7 @@ async def test_what_is_old_comes_without_digests_and_then_the_new(
     assert [*LogStreamParser().feed(MAGIC + told)] == [3, 4, 5]
 
 
-async def test_who_is_too_slow_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_reader_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_streaming_for_rehearsals, "WAITING_BYTES_MAX", 50)
     raft = Raft(monkeypatch)
     with feed_of(raft, 3) as feed:
@@ -65,12 +65,12 @@ async def test_who_is_too_slow_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> No
         assert await feed.take(60) == b""
 
 
-def test_what_is_gone_cannot_be_followed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compacted_entries_cannot_be_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(LogGoneError):
         feed_of(Raft(monkeypatch), 0)
 
 
-def test_pieces_may_end_anywhere() -> None:
+def test_the_parser_accepts_a_stream_split_at_any_byte() -> None:
     told, reached, found = MAGIC + record(1, 2, b"one") + synced(3), LogStreamParser(), list[Any]()
     for byte in struct.unpack(f"{len(told)}c", told):
         found += reached.feed(byte)

@@ -1,4 +1,4 @@
-"""The feature level: raised when all members know it and the way back is no longer wanted."""
+"""Tests that the feature level rises once all members support it and the rollback delay ends."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def peer(name: str, support: LevelSupport | None, *, connected: bool = True) -> 
 
 
 async def leader(*others: PeerStatus, support: LevelSupport = NEWER) -> tuple[Rig, Upgrader]:
-    """A leader of the release under test, in a cluster that was never raised."""
+    """Starts a leader of a cluster that is still at the base feature level."""
     rig = Rig(level=BASE_LEVEL)
     rig.raft.support = support
     rig.log.others = list(others)
@@ -90,7 +90,7 @@ async def test_a_member_that_was_away_for_a_moment_does_not_start_the_delay_anew
 
 
 @virtual
-async def test_a_member_that_went_back_starts_the_delay_anew() -> None:
+async def test_a_downgraded_member_restarts_the_delay() -> None:
     rig, _ = await leader(peer("b", NEWER))
     await asyncio.sleep(DELAY_S - 5)
     rig.log.others = [peer("b", OLDER)]
@@ -103,8 +103,8 @@ async def test_a_member_that_went_back_starts_the_delay_anew() -> None:
 
 
 @virtual
-async def test_a_new_cluster_has_nothing_to_go_back_to() -> None:
-    """So it is raised as soon as all its members are there."""
+async def test_a_new_cluster_is_raised_without_the_delay() -> None:
+    """There is no release to roll back to, so it only waits for all members to connect."""
     born = LevelSupport(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
     rig, _ = await leader(peer("b", born, connected=False), support=born)
     await asyncio.sleep(FAST_CHECK_PERIOD_S / 2)
@@ -115,7 +115,7 @@ async def test_a_new_cluster_has_nothing_to_go_back_to() -> None:
 
 
 @virtual
-async def test_nobody_meets_a_new_cluster_below_its_level() -> None:
+async def test_a_new_cluster_is_at_its_level_before_leadership_is_announced() -> None:
     born = LevelSupport(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
     rig = Rig(level=BASE_LEVEL)
     rig.raft.support, rig.log.others = born, [peer("b", born)]
@@ -137,7 +137,7 @@ async def test_any_member_can_hold_the_level() -> None:
 
 
 @virtual
-async def test_by_hand_nothing_is_waited_for_and_every_obstacle_is_named() -> None:
+async def test_a_manual_upgrade_skips_the_delay_and_names_every_obstacle() -> None:
     rig, upgrader = await leader(
         peer("b", OLDER), peer("c", NEWER, connected=False), peer("e", NEWER)
     )
@@ -162,14 +162,14 @@ async def test_by_hand_nothing_is_waited_for_and_every_obstacle_is_named() -> No
 
 
 @virtual
-async def test_a_leader_of_the_older_release_does_not_say_that_all_is_done() -> None:
+async def test_a_leader_of_an_older_release_refuses_the_upgrade() -> None:
     _, upgrader = await leader(peer("b", NEWER), support=OLDER)
     with pytest.raises(UpgradeRefused, match="me supports only feature levels up to 2: upgrade it"):
         await upgrader.raise_now(None)
 
 
 @virtual
-async def test_a_leader_at_its_own_level_has_nothing_to_look_for() -> None:
+async def test_a_leader_at_the_highest_level_sets_no_timer() -> None:
     rig = Rig()
     upgrader = Upgrader(rig.raft, rig.proposer, DELAY_S)
     await rig.lead([upgrader])
@@ -178,7 +178,7 @@ async def test_a_leader_at_its_own_level_has_nothing_to_look_for() -> None:
 
 
 @virtual
-async def test_a_signed_command_is_looked_into() -> None:
+async def test_the_level_check_also_applies_to_signed_commands() -> None:
     rig, _ = await leader(peer("b", OLDER))
     await rig.proposer.propose(c.RaiseLevel(LEVEL_9))
     signer = SIGNER.set("ann")
@@ -247,7 +247,7 @@ async def test_a_snapshot_above_the_level_is_refused_and_one_within_it_is_taken_
         older.raft.restore(chunks)
 
 
-def test_the_table_says_what_is_asked_for() -> None:
+def test_level_constants_match_the_table_of_command_levels() -> None:
     assert immediate_dispatch.ASSIGN_NEW_LEVEL == COMMAND_LEVELS[c.AssignNew] == LEVEL_3
     assert dispatcher.ASSIGN_MANY_LEVEL == COMMAND_LEVELS[c.AssignMany] == LEVEL_4
     assert completion_merging.COMPLETE_MANY_LEVEL == COMMAND_LEVELS[c.CompleteMany] == LEVEL_4

@@ -1,4 +1,4 @@
-"""What proves that a node led while it made an answer."""
+"""Tests the proof that a node was still the leader while it computed a response."""
 
 from __future__ import annotations
 
@@ -28,28 +28,28 @@ def begun() -> tuple[LeadershipProof, Raft, Any]:
     return LeadershipProof(cast(Any, raft), cast(Any, proposer)), raft, proposer
 
 
-async def test_an_entry_of_the_same_term_proves_it_for_nothing() -> None:
+async def test_a_commit_in_the_same_term_is_proof_without_a_read_index() -> None:
     proof, raft, proposer = begun()
     proposer.committed_batch = 8
     await proof.confirm()
     assert (proof.is_proven, raft.asked) == (True, 0)
 
 
-async def test_without_one_a_majority_is_asked() -> None:
+async def test_without_a_commit_a_majority_is_asked() -> None:
     proof, raft, _ = begun()
     await proof.confirm()
     assert (proof.is_proven, raft.asked) == (True, 1)
 
 
 async def test_another_term_proves_nothing_of_the_one_before() -> None:
-    """The node was replaced and elected once more: what it had looked at is old."""
+    """The node was replaced and then reelected, so the state that it read may be stale."""
     proof, raft, _ = begun()
     raft.epoch = 7
     with pytest.raises(NotLeader):
         await proof.confirm()
 
 
-async def test_an_entry_of_another_term_may_have_done_what_is_asked() -> None:
+async def test_a_commit_followed_by_a_new_term_is_an_unknown_outcome() -> None:
     proof, raft, proposer = begun()
     raft.epoch, proposer.committed_batch = 7, 8
     assert not proof.is_proven

@@ -1,4 +1,4 @@
-"""Group commit: what shares an entry, and how every command gets its own answer."""
+"""Tests group commit: which commands share an entry, and that each gets its own result."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_a_burst_shares_one_entry_behind_those_in_flight() -> None:
 
 
 @virtual
-async def test_a_second_entry_follows_only_one_that_takes_long() -> None:
+async def test_a_second_entry_is_proposed_only_if_the_first_is_slow() -> None:
     rig = Rig()
     await rig.lead()
     rig.log.held = True
@@ -55,7 +55,7 @@ async def test_a_second_entry_follows_only_one_that_takes_long() -> None:
     await asyncio.sleep(0)
     rig.proposer.propose(submission(2))
     await asyncio.sleep(proposer_module.IN_FLIGHT_WAIT_S / 2)
-    assert len(rig.log.pending) == 1  # a quick commit takes both places' worth along
+    assert len(rig.log.pending) == 1  # the second command still waits for the first commit
     await asyncio.sleep(proposer_module.IN_FLIGHT_WAIT_S)
     assert len(rig.log.pending) == 2
 
@@ -76,7 +76,7 @@ async def test_the_rest_of_a_burst_waits_no_longer_than_others(
 
 
 @virtual
-async def test_what_waits_goes_as_soon_as_the_entry_before_is_applied() -> None:
+async def test_queued_commands_are_proposed_once_the_previous_entry_is_applied() -> None:
     rig = Rig()
     await rig.lead()
     rig.log.held = True
@@ -161,7 +161,7 @@ async def test_commands_that_wait_when_leadership_ends_were_never_proposed() -> 
 
 
 @virtual
-async def test_a_full_queue_is_said_so_and_empties(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_queue_raises_overloaded_and_recovers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer_module, "QUEUE_COMMANDS_MAX", 3)
     rig = Rig()
     await rig.lead()

@@ -1,4 +1,4 @@
-"""Lone jobs share a command: who gets which id, and what becomes of those that wait."""
+"""Tests that single jobs are merged into one command, and that each gets its own id or error."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ async def leading() -> tuple[Rig, SubmissionBatcher]:
 
 
 async def busy() -> tuple[Rig, SubmissionBatcher]:
-    """Both places in flight are taken, so whatever comes has to wait."""
+    """Returns a leader whose in-flight window is full, so that new submissions must wait."""
     rig, submissions = await leading()
     await rig.stall(SubmitJobs([one()]))
     return rig, submissions
 
 
 @virtual
-async def test_a_lone_job_does_not_wait_for_company() -> None:
+async def test_a_single_job_does_not_wait_for_a_batch() -> None:
     _, submissions = await leading()
     assert await submissions.submit(one()) == Submitted(1, 1)
     assert await submissions.submit(one()) == Submitted(2, 1)
 
 
 @virtual
-async def test_those_that_wait_share_a_command_and_get_their_own_ids() -> None:
+async def test_waiting_submissions_share_a_command_and_get_their_own_ids() -> None:
     rig, submissions = await busy()
     groups = [one(payload=b"1"), one(payload=b"2"), one(MAIL), one(), one(run_at_ms=10**13)]
     several = JobGroup(MAIL, [b"1", b"2"])
@@ -60,12 +60,12 @@ async def test_those_that_wait_share_a_command_and_get_their_own_ids() -> None:
     firsts = [3, 4, 5, 6, 7, 8, 10]
     assert results == [Submitted(n, 2 if n == 8 else 1) for n in firsts]
     assert rig.raft.state.tables.jobs[10].payload == b"3"
-    assert groups[0].payloads == [b"1"]  # what the caller gave is still the caller's
+    assert groups[0].payloads == [b"1"]  # merging does not modify the caller's list
     assert submissions.waiting_bytes == 0
 
 
 @virtual
-async def test_a_command_takes_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_size_of_a_merged_command_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(submissions_module, "MERGED_JOBS_MAX", 3)
     rig, submissions = await busy()
     futures = [submissions.submit(one()) for _ in range(7)]
@@ -76,7 +76,7 @@ async def test_a_command_takes_only_so_many(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @virtual
-async def test_too_much_that_waits_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_bytes_that_may_wait_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(submissions_module, "MERGED_BYTES_MAX", 10)
     monkeypatch.setattr(submissions_module, "WAITING_BYTES_MAX", 20)
     rig, submissions = await busy()
@@ -91,7 +91,7 @@ async def test_too_much_that_waits_is_refused(monkeypatch: pytest.MonkeyPatch) -
 
 
 @virtual
-async def test_who_gave_up_does_not_hurt_the_others() -> None:
+async def test_a_cancelled_submitter_does_not_affect_the_others() -> None:
     rig, submissions = await busy()
     first, second = submissions.submit(one()), submissions.submit(one())
     first.cancel()
@@ -101,7 +101,7 @@ async def test_who_gave_up_does_not_hurt_the_others() -> None:
 
 
 @virtual
-async def test_all_hear_that_leadership_ended_before_their_turn() -> None:
+async def test_all_waiting_submissions_fail_when_leadership_ends() -> None:
     rig, submissions = await busy()
     futures = [submissions.submit(one()) for _ in range(2)]
     rig.raft._on_role(Role.FOLLOWER, 2, None)
@@ -114,7 +114,7 @@ async def test_all_hear_that_leadership_ended_before_their_turn() -> None:
 
 
 @virtual
-async def test_all_hear_that_nothing_commits_any_more() -> None:
+async def test_all_waiting_submissions_time_out_when_nothing_commits() -> None:
     rig, submissions = await busy()
     futures = [submissions.submit(one()) for _ in range(2)]
     for future in futures:
@@ -124,7 +124,7 @@ async def test_all_hear_that_nothing_commits_any_more() -> None:
 
 
 @virtual
-async def test_all_hear_that_the_outcome_is_unknown() -> None:
+async def test_all_merged_submissions_get_an_unknown_outcome() -> None:
     rig, submissions = await busy()
     futures = [submissions.submit(one()) for _ in range(2)]
     rig.log.commit(2)

@@ -1,4 +1,4 @@
-"""The short way of a scheduled run: time, launch and assignment in one log entry."""
+"""Tests the schedule launch fast path: one entry advances time, launches a run and assigns it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def leading(level: int = HIGHEST_LEVEL) -> Rig:
 
 
 async def put(rig: Rig, *names: str, overlap: str = "allow_all") -> int:
-    """Schedules that are due every minute, first in half a second. Returns when."""
+    """Creates schedules that fire every minute from half a second on. Returns that first time."""
     first_ms = rig.clock.now_ms() + 500
     plan = Plan((Trigger(every_ms=EVERY_MS, anchor_ms=first_ms % EVERY_MS),))
     for name in names:
@@ -92,7 +92,7 @@ async def test_a_run_that_may_not_start_costs_no_credit() -> None:
 
 
 @virtual
-async def test_an_older_member_is_told_nothing_that_it_cannot_read() -> None:
+async def test_assign_run_is_not_used_below_its_feature_level() -> None:
     rig = await leading(LEVEL_5)
     _, sink = await rig.worker(5)
     await put(rig, "a")
@@ -102,7 +102,7 @@ async def test_an_older_member_is_told_nothing_that_it_cannot_read() -> None:
 
 
 @virtual
-async def test_a_crowd_is_left_to_the_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_runs_are_left_to_the_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launch_fast_path, "TOGETHER_MAX", 2)
     rig = await leading()
     _, sink = await rig.worker(5)
@@ -113,7 +113,7 @@ async def test_a_crowd_is_left_to_the_scheduler(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("committed", [True, False, None], ids=["lost, in the log", "lost", "no"])
 @virtual
-async def test_what_is_refused_or_lost_runs_once(committed: bool | None) -> None:
+async def test_a_refused_or_lost_launch_runs_once(committed: bool | None) -> None:
     rig = await leading()
     worker_id, sink = await rig.worker(5)
     first_ms = await put(rig, "a")
@@ -134,4 +134,4 @@ async def test_what_is_refused_or_lost_runs_once(committed: bool | None) -> None
     if committed is None:
         assert rig.credit(worker_id) == 4
     else:
-        assert "moved" in sink.kinds()  # it is asked what it runs, as nobody knows what it got
+        assert "moved" in sink.kinds()  # the worker must reconnect and report its jobs

@@ -1,4 +1,4 @@
-"""What the API may ask about the future and the past, while the loop goes on."""
+"""Tests the planner, which lists a schedule's occurrences for the API without blocking."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_the_first_occurrence_skips_what_the_plan_omits() -> None:
 
 
 @virtual
-async def test_a_plan_that_makes_no_sense_is_refused() -> None:
+async def test_an_invalid_plan_is_refused() -> None:
     with pytest.raises(TimingError):
         await planner().plan_put(Plan((Trigger(cron="61 * * * *"),)), "s", START_MS)
 
@@ -68,7 +68,7 @@ async def test_a_preview_lists_what_is_omitted_if_asked() -> None:
 
 
 @virtual
-async def test_a_range_begins_at_its_first_moment_and_ends_before_its_last() -> None:
+async def test_a_range_includes_its_start_and_excludes_its_end() -> None:
     found = await planner().nominals(minutely(), "s", *minutes(1, 4), 10)
     assert found == (minutes(1, 2, 3), True)
     found = await planner().nominals(minutely(), "s", *minutes(1, 4), 3)
@@ -78,7 +78,7 @@ async def test_a_range_begins_at_its_first_moment_and_ends_before_its_last() -> 
 
 
 @virtual
-async def test_a_pause_is_written_down_and_over() -> None:
+async def test_resuming_records_missed_occurrences_and_launches_none() -> None:
     dark = Span(*minutes(3, 5))
     plan = minutely(blackouts=(dark,), catchup="all")
     decision = await planner().resume(plan, "s", minutes(1)[0], minutes(7)[0])

@@ -1,4 +1,4 @@
-"""Plans follow what they were computed with: releases and calendars, once, whoever leads."""
+"""Tests that schedules are replanned once when tzdata, croniter or a calendar changes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def put(rig: Rig, name: str, plan: Plan, next_ms: int) -> None:
 
 
 def noon_ms(rig: Rig) -> int:
-    """The next one, in UTC."""
+    """Returns the next noon in UTC."""
     return (rig.clock.now_ms() - DAY_MS // 2) // DAY_MS * DAY_MS + DAY_MS * 3 // 2
 
 
@@ -63,7 +63,7 @@ def replanned(rig: Rig) -> list[str]:
 
 
 @virtual
-async def test_the_first_leader_says_what_it_computes_with() -> None:
+async def test_the_first_leader_records_its_library_versions() -> None:
     rig = await leading()
     await asyncio.sleep(1)
     assert rig.raft.state.library_releases == NOW
@@ -79,7 +79,7 @@ async def test_a_leader_with_equal_releases_computes_nothing() -> None:
     await lead(rig, NOW)
     await asyncio.sleep(1)
     assert replanned(rig) == []
-    assert len(rig.log.entries) - before == 1  # its epoch
+    assert len(rig.log.entries) - before == 1  # the entry that opens the epoch
 
 
 @virtual
@@ -130,7 +130,7 @@ async def test_a_calendar_that_changes_moves_the_schedules_that_use_it() -> None
 
 @virtual
 async def test_a_calendar_that_is_gone_is_forgotten() -> None:
-    """Made again under its name, it may reach the version that plans rested on."""
+    """A new calendar with the same name could reach the version that old plans were based on."""
     rig = await leading()
     await rig.proposer.propose(PutCalendar("de", [], []))
     await asyncio.sleep(1)
@@ -141,7 +141,7 @@ async def test_a_calendar_that_is_gone_is_forgotten() -> None:
 
 
 @virtual
-async def test_who_computed_with_the_old_days_is_found_at_the_second_look() -> None:
+async def test_a_schedule_planned_with_an_outdated_calendar_is_fixed_by_the_recheck() -> None:
     rig = await leading()
     await rig.proposer.propose(PutCalendar("de", [], []))
     plan = daily(calendars=("de",), on_holiday="skip")
@@ -155,7 +155,7 @@ async def test_who_computed_with_the_old_days_is_found_at_the_second_look() -> N
 
 
 @virtual
-async def test_what_a_leader_began_the_next_one_finishes() -> None:
+async def test_the_next_leader_finishes_an_interrupted_replanning() -> None:
     rig = await leading(OLDER)
     for number in range(50):
         await put(rig, f"s{number}", daily(timezone="Etc/GMT"), noon_ms(rig) + HOUR_MS)

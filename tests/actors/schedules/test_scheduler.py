@@ -1,4 +1,4 @@
-"""Launching schedules: every occurrence once, late ones too, and no launch is forgotten."""
+"""Tests that the scheduler launches every occurrence exactly once, including late ones."""
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ async def test_a_burst_is_launched_in_portions() -> None:
 
 @virtual
 async def test_a_portion_that_is_refused_half_way_is_launched_once() -> None:
-    """Its commands went into two entries, and the answer of the second one never came."""
+    """The portion is split over two log entries, and the second entry is lost."""
     rig = await leading()
     first_ms = rig.clock.now_ms() + 60_000
     for number in range(30):
@@ -197,7 +197,7 @@ async def test_a_portion_that_is_refused_half_way_is_launched_once() -> None:
 
 
 @virtual
-async def test_who_missed_a_month_of_minutes_does_not_keep_others_waiting() -> None:
+async def test_a_schedule_that_missed_a_month_does_not_delay_others() -> None:
     rig = await leading()
     month_ms = 30 * 24 * HOUR_MS
     next_ms = rig.clock.now_ms() // 60_000 * 60_000 + 60_000
@@ -218,7 +218,7 @@ async def test_who_missed_a_month_of_minutes_does_not_keep_others_waiting() -> N
 
 
 @virtual
-async def test_what_changes_while_it_is_decided_is_decided_anew() -> None:
+async def test_a_schedule_changed_during_its_launch_runs_the_new_definition() -> None:
     rig = await leading()
     first_ms = rig.clock.now_ms() + 500
     await put(rig, first_ms)
@@ -239,7 +239,7 @@ async def test_what_changes_while_it_is_decided_is_decided_anew() -> None:
 
 @virtual
 async def test_a_clock_that_goes_back_before_the_entry_is_waited_for() -> None:
-    """The decision counts what the clock said; the entry then says an earlier time."""
+    """The clock jumps back after the decision, so the entry is stamped with an earlier time."""
     rig = await leading()
     first_ms = rig.clock.now_ms() + 500
     await put(rig, first_ms, every_ms=1_000)
@@ -275,7 +275,7 @@ async def test_a_plan_that_breaks_ends_its_schedule_only(monkeypatch: pytest.Mon
 
 
 @virtual
-async def test_a_tenant_with_all_the_jobs_that_it_may_have_gets_no_further_runs() -> None:
+async def test_a_tenant_at_its_job_quota_gets_no_further_runs() -> None:
     rig = await leading()
     await rig.proposer.propose(SetQuotas(Tenant("red", jobs_max=2)))
     first_ms = rig.clock.now_ms() + 500

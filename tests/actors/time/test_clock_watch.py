@@ -1,4 +1,4 @@
-"""A node that compares its clock with the others': who is asked when, and what is said aloud."""
+"""Tests how a node compares its clock with its peers' clocks, and what it logs and reports."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ STEADY = (Trust.STEADY,)
 
 
 class Others:
-    """The clocks of two peers, as distances from the true time; None: no answer."""
+    """The clocks of two peers, as offsets from the true time. None means no response."""
 
     def __init__(self, raft: RaftState, clock: SimClock) -> None:
         self.offs_ms: dict[str, int | None] = {"b": 0, "c": 0}
@@ -81,7 +81,7 @@ class ThreeLog(ScriptedLog):
 
 
 class Rig:
-    """A node `a` with its watch, on virtual time."""
+    """A node with its `ClockWatch`, in virtual time."""
 
     def __init__(self, off_ms: int = 0) -> None:
         self.machine = SimClock(asyncio.get_running_loop())
@@ -105,11 +105,11 @@ class Rig:
         await self.group.stopped()
 
     def off_ms(self) -> int:
-        """How far the time that this node runs at is from the true one."""
+        """Returns the offset of the time that this node uses from the true time."""
         return self.clock.now_ms() - (self.machine.now_ms() - self.machine.offset_ms)
 
     async def leads_after_s(self) -> float:
-        """How long an election takes to end in leadership."""
+        """Wins an election and returns the seconds until the node acts as the leader."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         led: asyncio.Future[None] = loop.create_future()
@@ -131,7 +131,7 @@ async def test_the_others_are_asked_at_once_and_then_every_ten_seconds() -> None
 
 
 @virtual
-async def test_who_does_not_answer_is_asked_again_soon() -> None:
+async def test_a_peer_that_does_not_answer_is_asked_again_soon() -> None:
     rig = Rig()
     rig.others.offs_ms["c"] = None
     await rig.start()
@@ -143,7 +143,7 @@ async def test_who_does_not_answer_is_asked_again_soon() -> None:
 
 
 @virtual
-async def test_a_jump_is_refused_told_once_and_the_others_are_asked_at_once(
+async def test_a_jump_is_ignored_and_logged_once_and_peers_are_asked_immediately(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     rig = Rig()
@@ -169,7 +169,7 @@ async def test_a_jump_is_refused_told_once_and_the_others_are_asked_at_once(
 
 
 @virtual
-async def test_a_jump_to_where_the_others_have_been_for_long_is_followed_within_seconds() -> None:
+async def test_a_jump_to_the_steady_time_of_the_peers_is_followed_within_seconds() -> None:
     rig = Rig()
     rig.others.offs_ms = {"b": HOUR_MS, "c": None}
     await rig.start()
@@ -182,7 +182,7 @@ async def test_a_jump_to_where_the_others_have_been_for_long_is_followed_within_
 
 
 def all_jump(rig: Rig, off_ms: int, trust: Trust) -> None:
-    """The clocks of all nodes, together."""
+    """Sets the clocks of all three nodes to the same offset."""
     rig.machine.set_offset(off_ms)
     rig.others.offs_ms = {"b": off_ms, "c": off_ms}
     rig.others.trust = {"b": trust, "c": trust}
@@ -198,10 +198,10 @@ async def test_clocks_that_jump_together_are_not_followed_at_once_and_followed_b
     all_jump(rig, 72 * HOUR_MS, Trust.JUMPED)
     await asyncio.sleep(STEADY_AFTER_MS / 1000 - 5)
     assert (rig.off_ms(), rig.watch.clock_status) == (0, "refused")
-    rig.others.trust = {"b": Trust.STEADY, "c": Trust.STEADY}  # as they say after so long
+    rig.others.trust = {"b": Trust.STEADY, "c": Trust.STEADY}  # as they report by now
     await asyncio.sleep(10)
     assert (rig.off_ms(), rig.watch.clock_status) == (72 * HOUR_MS, "majority")
-    all_jump(rig, 0, Trust.STEADY)  # each of them had been there for long
+    all_jump(rig, 0, Trust.STEADY)  # back to the time at which each clock had been steady
     await asyncio.sleep(3)
     assert (rig.off_ms(), rig.watch.clock_status) == (0, "majority")
     assert rig.watch.is_confirmed_by_peers()
@@ -209,7 +209,7 @@ async def test_clocks_that_jump_together_are_not_followed_at_once_and_followed_b
 
 
 @virtual
-async def test_nodes_of_one_host_have_one_clock_between_them() -> None:
+async def test_nodes_on_one_host_count_as_one_clock() -> None:
     rig = Rig()
     rig.others.hosts = {"b": "here", "c": "here"}
     await rig.start()
@@ -234,7 +234,7 @@ async def test_two_nodes_of_one_host_do_not_outvote_the_third() -> None:
 
 
 @virtual
-async def test_who_was_wrong_by_as_much_and_died_does_not_vouch_for_a_jump() -> None:
+async def test_an_unreachable_peer_with_the_same_offset_does_not_confirm_a_jump() -> None:
     rig = Rig()
     rig.others.offs_ms["c"] = HOUR_MS
     await rig.start()
@@ -243,14 +243,14 @@ async def test_who_was_wrong_by_as_much_and_died_does_not_vouch_for_a_jump() -> 
     rig.machine.jump(HOUR_MS)
     await asyncio.sleep(5)
     assert (rig.off_ms(), rig.watch.clock_status) == (0, "refused")
-    rig.others.offs_ms["c"] = HOUR_MS  # now two of three have it, and say so
+    rig.others.offs_ms["c"] = HOUR_MS  # now two of the three nodes report this offset
     await asyncio.sleep(5)
     assert (rig.off_ms(), rig.watch.clock_status) == (HOUR_MS, "majority")
     await rig.stop()
 
 
 @virtual
-async def test_an_operators_word_holds_against_the_others() -> None:
+async def test_a_jump_that_an_operator_accepts_overrides_the_majority() -> None:
     rig = Rig()
     await rig.start()
     rig.machine.jump(HOUR_MS)
@@ -342,7 +342,7 @@ async def test_a_node_that_leads_no_more_while_it_waits_opens_no_epoch() -> None
 
 
 @virtual
-async def test_replicated_time_that_is_ahead_is_told_and_lasts_until_the_clock_is_there(
+async def test_replicated_time_ahead_of_the_clock_is_a_warning_until_the_clock_catches_up(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     rig = Rig()
@@ -358,7 +358,7 @@ async def test_replicated_time_that_is_ahead_is_told_and_lasts_until_the_clock_i
 
 
 @virtual
-async def test_other_releases_are_told_once_and_until_they_are_the_same(
+async def test_differing_library_versions_are_logged_once_and_warned_of_until_fixed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -415,7 +415,7 @@ def test_only_voters_vote_and_former_members_are_forgotten() -> None:
 
 
 @virtual
-async def test_members_that_booked_other_things_are_named(caplog: pytest.LogCaptureFixture) -> None:
+async def test_members_with_a_different_digest_are_named(caplog: pytest.LogCaptureFixture) -> None:
     rig = Rig()
     await rig.start()
     agreement = rig.watch.divergence_check

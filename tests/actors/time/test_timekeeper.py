@@ -1,4 +1,4 @@
-"""Replicated time: an idle cluster writes nothing, timers fire on time, clocks may be wrong."""
+"""Tests the timekeeper: an idle cluster writes nothing, and timers fire despite clock jumps."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_a_clock_that_steps_back_neither_spins_nor_takes_time_back() -> No
 
 
 @virtual
-async def test_what_replicated_time_has_passed_is_due_whatever_the_clock_says() -> None:
+async def test_a_timer_before_the_replicated_time_fires_even_if_the_clock_is_behind() -> None:
     rig = Rig()
     timekeeper = Timekeeper(rig.raft, rig.proposer, rig.clock)
     await rig.lead([timekeeper])
@@ -99,7 +99,7 @@ async def test_a_tick_that_is_refused_or_lost_is_repeated() -> None:
 
 
 @virtual
-async def test_timers_that_come_and_go_behind_the_earliest_are_not_planned_for() -> None:
+async def test_timers_later_than_the_earliest_do_not_reschedule_the_wake_up() -> None:
     rig = Rig()
     timekeeper = Timekeeper(rig.raft, rig.proposer, rig.clock)
     await rig.lead([timekeeper])
@@ -107,7 +107,7 @@ async def test_timers_that_come_and_go_behind_the_earliest_are_not_planned_for()
     planned: set[object] = set()
     for number in range(20):
         timer = wheel.insert(due_ms + number, _group())
-        await rig.submit()  # is applied, so that it looks
+        await rig.submit()  # applying an entry makes the timekeeper check its timers
         planned.add(timekeeper._timer)
         wheel.cancel(timer)
         wheel.insert(due_ms + 60_000, _group())

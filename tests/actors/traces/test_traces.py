@@ -1,4 +1,4 @@
-"""Every job is a trace, whoever tells of it, and spans of tasks join it."""
+"""Tests the export of jobs as OpenTelemetry traces, which the spans of tasks can join."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from quorate.wire.parsing import trace_ids as traces
 
 
 class Collector:
-    """Takes OTLP over HTTP, as JSON."""
+    """A fake collector that accepts OTLP over HTTP as JSON."""
 
     def __init__(self) -> None:
         self.spans: list[dict[str, Any]] = []
@@ -85,14 +85,14 @@ async def test_a_job_is_a_trace_that_spans_of_its_task_join(
     assert whole["status"] == {"code": 2, "message": "no such photo"}
     assert "parentSpanId" not in whole
     assert second["parentSpanId"] == whole["spanId"]
-    # The cluster records no job beforehand here, so nobody behind it should.
+    # The cluster samples no job in advance here, so the flags tell downstream not to sample.
     assert parents[1] == f"00-{whole['traceId']}-{second['spanId']}-00"
     names = [span["name"] for span in collector.spans]
     assert names == ["resize", "wait", "attempt 1", "wait", "attempt 2"]
     assert int(whole["startTimeUnixNano"]) <= int(second["startTimeUnixNano"])
 
 
-def test_services_behind_record_the_jobs_that_the_cluster_records() -> None:
+def test_traceparent_flags_follow_the_clusters_sampling_rate() -> None:
     seed, below = traces.from_capabilities(
         ["columns", *traces.to_capabilities("ab", round(0.01 * traces.ALL))]
     )
@@ -105,7 +105,7 @@ def test_services_behind_record_the_jobs_that_the_cluster_records() -> None:
 
 
 class Scripted:
-    """Answers in turn, and notes when it was asked."""
+    """Returns the given responses in order, and records the time of each request."""
 
     def __init__(self, *answers: tuple[int, dict[str, str], bytes]) -> None:
         self.answers, self.asked_s = [*answers], list[float]()
@@ -119,7 +119,7 @@ class Scripted:
 
 
 @virtual
-async def test_a_collector_that_wants_quiet_is_left_alone() -> None:
+async def test_the_exporter_backs_off_and_obeys_retry_after() -> None:
     rig = Rig()
     sender = trace_exporter.TraceExporter(rig.raft, Settings(traces_to="http://127.0.0.1:1"))
     collector = Scripted((503, {}, b""), (503, {}, b""), (429, {"Retry-After": "30"}, b""))
@@ -136,7 +136,7 @@ async def test_a_collector_that_wants_quiet_is_left_alone() -> None:
 
 
 @virtual
-async def test_refused_spans_are_told_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_rejected_spans_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     rig = Rig()
     sender = trace_exporter.TraceExporter(rig.raft, Settings(traces_to="http://127.0.0.1:1"))
     refused = b'{"partialSuccess": {"rejectedSpans": "3", "errorMessage": "too old"}}'
@@ -157,7 +157,7 @@ async def test_refused_spans_are_told_once(caplog: pytest.LogCaptureFixture) -> 
 
 
 @virtual
-async def test_traces_that_are_refused_for_good_are_told_to_be_lost(
+async def test_permanently_refused_traces_are_dropped_with_a_log_message(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     rig = Rig()

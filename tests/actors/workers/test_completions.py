@@ -1,4 +1,4 @@
-"""Successes that wait share a command; each worker is told of its own, whatever the others say."""
+"""Tests that queued completions share a command, and that each worker gets its own result."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cluster.machine.commands import CompleteJobs, CompleteMany
 
 
 async def leading(workers: int, rig: Rig | None = None) -> Rig:
-    """Worker 1 runs job 1, and so on."""
+    """Returns a leader on which worker 1 runs job 1, worker 2 runs job 2, and so on."""
     rig = rig or Rig()
     await rig.lead([rig.dispatcher])
     for _ in range(workers):
@@ -27,7 +27,7 @@ async def leading(workers: int, rig: Rig | None = None) -> Rig:
 
 
 async def busy(workers: int, rig: Rig | None = None) -> Rig:
-    """Both places in flight are taken, so whatever comes has to wait."""
+    """Returns a leader whose in-flight window is full, so that new completions must wait."""
     rig = await leading(workers, rig)
     await rig.stall()
     return rig
@@ -42,14 +42,14 @@ def complete(rig: Rig, worker_id: int, *job_ids: int, text: str = "") -> asyncio
 
 
 @virtual
-async def test_a_lone_one_has_the_command_of_old() -> None:
+async def test_a_single_completion_uses_the_plain_command() -> None:
     rig = await leading(1)
     assert await complete(rig, 1, 1) == []
     assert rig.log.commands()[-1] == CompleteJobs(1, [1], [1])
 
 
 @virtual
-async def test_those_that_wait_share_a_command_and_each_is_told_its_own() -> None:
+async def test_waiting_completions_share_a_command_and_get_their_own_results() -> None:
     rig = await busy(3)
     first = complete(rig, 1, 1, 7)
     second = complete(rig, 2, 2, text="2")
@@ -98,7 +98,7 @@ async def test_outputs_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) ->
 async def test_a_command_that_is_refused_as_a_whole_is_taken_apart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """So that what is wrong with one result hurts nobody else."""
+    """This way one bad result does not fail the others."""
     rig = await busy(2)
     tasks = [complete(rig, 1, 1), complete(rig, 2, 2)]
     await asyncio.sleep(0)
@@ -106,7 +106,7 @@ async def test_a_command_that_is_refused_as_a_whole_is_taken_apart(
     assert gathered is not None
     rig.log.commit(1)
     await asyncio.sleep(0)
-    rig.log.pending.pop()  # as if it had not been understood
+    rig.log.pending.pop()  # as if the entry could not be decoded
     gathered.on_applied(Rejected.UNDECODABLE)
     rig.log.release()
     await asyncio.sleep(0.1)
@@ -115,7 +115,7 @@ async def test_a_command_that_is_refused_as_a_whole_is_taken_apart(
 
 
 @virtual
-async def test_all_are_told_when_leadership_ends_before_their_turn() -> None:
+async def test_all_waiting_completions_fail_when_leadership_ends() -> None:
     rig = await busy(2)
     tasks = [complete(rig, 1, 1), complete(rig, 2, 2)]
     await asyncio.sleep(0)
@@ -128,7 +128,7 @@ async def test_all_are_told_when_leadership_ends_before_their_turn() -> None:
 
 
 @virtual
-async def test_all_are_told_when_the_answer_gets_lost() -> None:
+async def test_all_merged_completions_get_an_unknown_outcome() -> None:
     rig = await leading(2)
     rig.log.held = True
     tasks = [complete(rig, 1, 1), complete(rig, 2, 2)]
@@ -140,7 +140,7 @@ async def test_all_are_told_when_the_answer_gets_lost() -> None:
 
 
 @virtual
-async def test_who_gave_up_waiting_hurts_nobody() -> None:
+async def test_a_cancelled_caller_does_not_affect_the_others() -> None:
     rig = await busy(2)
     patient, hasty = complete(rig, 1, 1), complete(rig, 2, 2)
     await asyncio.sleep(0)
@@ -150,7 +150,7 @@ async def test_who_gave_up_waiting_hurts_nobody() -> None:
 
 
 @virtual
-async def test_one_result_that_cannot_be_booked_is_said_to_be_so() -> None:
+async def test_a_report_that_cannot_be_applied_gets_an_error() -> None:
     rig = await leading(1)
     told: list[Exception] = []
 

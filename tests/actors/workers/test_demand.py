@@ -1,4 +1,4 @@
-"""What it costs the loop to tell what waits for workers."""
+"""Tests that counting the jobs that wait for workers does not block the event loop."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.shared_value_types import JobSpec
 
 
-async def test_others_may_run_after_each_look_at_the_keys_of_a_lane() -> None:
+async def test_counting_yields_after_the_keys_of_each_lane() -> None:
     leader, tasks = Leader(), 5
     await leader.lead()
     keyed = KeyColumns(("customer",), [[f"c{number}" for number in range(100)]])

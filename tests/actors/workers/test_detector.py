@@ -1,4 +1,4 @@
-"""Who is taken for dead, when, and what becomes of attempts that nobody answers for."""
+"""Tests the failure detector: when a worker counts as lost, and how overdue attempts end."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ async def test_a_new_leader_gives_everybody_a_full_ttl() -> None:
 
 
 @virtual
-async def test_a_registration_nobody_answered_for_is_not_a_ghost() -> None:
+async def test_a_registered_worker_that_never_connects_is_removed() -> None:
     rig = await leading()
     result = await rig.proposer.propose(RegisterWorker(SPEC))  # and its connection broke
     assert isinstance(result, Registered)
@@ -109,7 +109,7 @@ async def test_a_registration_nobody_answered_for_is_not_a_ghost() -> None:
 
 
 @virtual
-async def test_a_leader_that_stood_still_blames_itself() -> None:
+async def test_a_stalled_leader_does_not_count_its_stall_against_workers() -> None:
     rig = await leading()
     worker_id, _ = await rig.worker(1)
     session = rig.registry.sessions[worker_id]
@@ -159,7 +159,7 @@ async def test_an_attempt_past_its_timeout_fails_and_its_worker_is_told() -> Non
 
 
 @virtual
-async def test_an_attempt_that_its_worker_says_goes_on_is_not_begun_a_second_time() -> None:
+async def test_an_attempt_reported_as_overrunning_is_not_retried_yet() -> None:
     rig = await leading()
     worker_id, sink = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work", timeout_ms=1_000))
@@ -186,7 +186,7 @@ async def test_an_attempt_that_never_ends_is_given_up_after_all() -> None:
 
 
 async def cancelled(rig: Rig) -> tuple[int, FakeSink, int]:
-    """A job that is cancelled while it runs."""
+    """Cancels a running job. Returns the worker's id, its sink and the job's id."""
     worker_id, sink = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work"))
     await asyncio.sleep(0.1)
@@ -197,7 +197,7 @@ async def cancelled(rig: Rig) -> tuple[int, FakeSink, int]:
 
 
 @virtual
-async def test_a_cancelled_job_holds_what_it_has_until_its_worker_has_had_its_time() -> None:
+async def test_a_cancelled_job_counts_as_stopping_until_the_grace_period_ends() -> None:
     rig = await leading()
     worker_id, sink, job_id = await cancelled(rig)
     stopping = rig.raft.state.tables.stopping
@@ -209,14 +209,14 @@ async def test_a_cancelled_job_holds_what_it_has_until_its_worker_has_had_its_ti
 
 
 @virtual
-async def test_a_cancelled_job_that_goes_on_holds_what_it_has_as_long_as_one_out_of_time() -> None:
+async def test_an_overrunning_cancelled_job_counts_as_stopping_for_a_bounded_time() -> None:
     rig = await leading()
     worker_id, _, job_id = await cancelled(rig)
     stopping = rig.raft.state.tables.stopping
     rig.registry.set_overrunning(worker_id, [(job_id, 1)])
     await keep_alive(rig, worker_id, STOP_GRACE_MS / 1000 + 10)
     assert job_id in stopping.by_job
-    await rig.resign()  # the next leader waits as long once more, and not for ever
+    await rig.resign()  # the next leader restarts the timeout
     await rig.lead([rig.detector])
     await rig.registry.register(SPEC, worker_id, [(job_id, 1)], FakeSink())
     rig.registry.set_overrunning(worker_id, [(job_id, 1)])
@@ -250,7 +250,7 @@ async def test_a_worker_that_says_nothing_at_a_deadline_is_not_waited_for() -> N
 
 
 @virtual
-async def test_a_worker_that_is_spoken_for_lives_and_is_shown_as_blocked() -> None:
+async def test_a_worker_reported_as_blocked_stays_registered_and_is_shown_as_blocked() -> None:
     rig = await leading()
     worker_id, sink = await rig.worker(1)
     for _ in range(10):
@@ -267,7 +267,7 @@ async def test_a_worker_that_is_spoken_for_lives_and_is_shown_as_blocked() -> No
 
 
 @virtual
-async def test_a_new_leader_keeps_a_worker_that_is_spoken_for_though_it_cannot_connect() -> None:
+async def test_a_disconnected_worker_is_kept_while_it_is_reported_as_blocked() -> None:
     rig = await leading()
     worker_id, sink = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work"))
@@ -283,7 +283,7 @@ async def test_a_new_leader_keeps_a_worker_that_is_spoken_for_though_it_cannot_c
 
 @virtual
 async def test_a_new_leader_waits_for_the_worker_of_an_overdue_attempt() -> None:
-    """It may still be at it; if it does not come back it is lost, and its jobs with it."""
+    """The attempt may still be running. It fails only once its worker counts as lost."""
     rig = await leading()
     worker_id, _ = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work", timeout_ms=1_000))
@@ -301,7 +301,7 @@ async def test_a_new_leader_waits_for_the_worker_of_an_overdue_attempt() -> None
 
 
 @virtual
-async def test_a_worker_is_told_of_an_end_that_the_leadership_before_got_into_the_log() -> None:
+async def test_a_worker_is_told_to_cancel_an_attempt_that_an_earlier_leader_failed() -> None:
     rig = await leading()
     worker_id, _ = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work", timeout_ms=1_000))
@@ -314,7 +314,7 @@ async def test_a_worker_is_told_of_an_end_that_the_leadership_before_got_into_th
     sink = FakeSink()
     await rig.registry.register(SPEC, worker_id, [(job_id, 1)], sink)
     await asyncio.sleep(0.5)
-    assert sink.events == []  # it may go on until somebody ends it
+    assert sink.events == []  # the attempt may continue until a command ends it
     late = JobFailure(job_id, 1, "timeout", "no answer", rig.raft.now_ms + 60_000)
     await rig.proposer.propose(FailJobs(worker_id, [late]))
     await asyncio.sleep(SLACK_S)
@@ -387,7 +387,7 @@ async def test_attempts_that_are_overdue_together_are_ended_together() -> None:
 
 
 @virtual
-async def test_a_loss_that_is_not_booked_is_tried_again() -> None:
+async def test_a_refused_removal_of_a_lost_worker_is_retried() -> None:
     rig = await leading()
     worker_id, _ = await rig.worker(1)
     rig.log.refusing = True
@@ -399,7 +399,7 @@ async def test_a_loss_that_is_not_booked_is_tried_again() -> None:
 
 
 @virtual
-async def test_a_round_looks_only_at_those_whose_time_is_up() -> None:
+async def test_a_round_checks_only_workers_whose_ttl_may_have_passed() -> None:
     rig = await leading()
     looked_at = []
     why_lost = rig.detector._why_lost

@@ -1,4 +1,4 @@
-"""Which pools are one, and what it costs to tell."""
+"""Tests how unlabelled worker pools with overlapping tasks are merged, and what that costs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Task(str):
         return super().__hash__()
 
 
-def test_a_release_that_joins_two_makes_them_one() -> None:
+def test_a_pool_with_the_tasks_of_two_pools_merges_them() -> None:
     keys = [("", ("q",), tasks) for tasks in (("a",), ("b",), ("a", "b"), ("c",))]
     same = UnlabelledPools()
     for key in keys:
@@ -23,7 +23,7 @@ def test_a_release_that_joins_two_makes_them_one() -> None:
     assert [same.pool(key) for key in keys] == [keys[0]] * 3 + [keys[3]]
 
 
-def test_thousands_of_tasks_cost_each_of_them_a_few_steps() -> None:
+def test_adding_a_pool_takes_a_few_lookups_per_task() -> None:
     tasks = tuple(Task(number) for number in range(1_000))
     same = UnlabelledPools()
     same.add(("", ("q",), tasks))

@@ -1,4 +1,4 @@
-"""Workers that fail or lag get what others have no room for, and only for a while."""
+"""Tests that failing workers are deprioritised for a while, and blocked workers get no jobs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cluster.actors.workers.registry import DEPRIORITISE_AFTER_FAILURES, DEPRIOR
 
 
 async def fail(rig: Rig, worker_id: int, sink: FakeSink, count: int) -> None:
-    """Its next jobs fail at once."""
+    """Submits `count` jobs one at a time, and fails each on this worker."""
     for _ in range(count):
         seen = len(sink.jobs)
         await rig.submit()
@@ -32,7 +32,7 @@ async def shares(rig: Rig, sinks: list[FakeSink], count: int) -> list[int]:
 
 
 @virtual
-async def test_who_fails_gets_what_others_have_no_room_for_until_a_while_has_passed() -> None:
+async def test_a_failing_worker_temporarily_gets_only_jobs_that_others_have_no_room_for() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     bad_id, bad = await rig.worker(100)
@@ -42,12 +42,12 @@ async def test_who_fails_gets_what_others_have_no_room_for_until_a_while_has_pas
     assert await shares(rig, [bad, good], 5) == [5, 0]
     rig.registry.grant(good_id, 10)
     await asyncio.sleep(DEPRIORITISED_S)
-    assert await shares(rig, [bad, good], 5) == [5, 0]  # it has most room, as ever
+    assert await shares(rig, [bad, good], 5) == [5, 0]  # the worker with most credit wins again
     await rig.resign()
 
 
 @virtual
-async def test_a_success_in_between_clears_it() -> None:
+async def test_a_success_resets_a_workers_failure_streak() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     worker_id, sink = await rig.worker(100)
@@ -63,7 +63,7 @@ async def test_a_success_in_between_clears_it() -> None:
 
 
 @virtual
-async def test_a_worker_whose_interpreter_is_blocked_gets_nothing_until_it_speaks() -> None:
+async def test_a_blocked_worker_gets_no_jobs_until_its_next_heartbeat() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     worker_id, sink = await rig.worker(100)
@@ -74,5 +74,5 @@ async def test_a_worker_whose_interpreter_is_blocked_gets_nothing_until_it_speak
     rig.registry.note_alive(worker_id)
     assert await shares(rig, [sink, other], 1) == [3, 0]
     await rig.registry.leave(worker_id)
-    await asyncio.sleep(DEPRIORITISED_S + 1)  # nobody misses it
+    await asyncio.sleep(DEPRIORITISED_S + 1)  # nothing may fail because the worker has left
     await rig.resign()

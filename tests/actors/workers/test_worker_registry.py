@@ -1,4 +1,4 @@
-"""The registry: who registers as what, what is reconciled then, and how results are booked."""
+"""Tests the worker registry: registration, reconciling running attempts, and applying results."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ async def test_a_known_worker_keeps_its_id_without_a_log_entry() -> None:
 
 
 @virtual
-async def test_a_replaced_leader_takes_nothing_from_a_worker_that_comes_to_it() -> None:
-    """What it does not know of may have been given out by the next one."""
+async def test_a_replaced_leader_refuses_a_registration_instead_of_dropping_attempts() -> None:
+    """An attempt that this leader does not know may have been assigned by its successor."""
     rig = await leading()
     worker_id, _ = await rig.worker(1)
     rig.log.was_replaced = True
@@ -72,7 +72,7 @@ async def test_an_unknown_worker_gets_a_new_id_and_is_told_to_stop_everything() 
 
 
 @virtual
-async def test_what_a_returning_worker_does_not_run_is_released() -> None:
+async def test_jobs_that_a_reconnecting_worker_does_not_report_are_released() -> None:
     rig = await leading()
     worker_id, _, first = await running(rig, 2)
     await rig.registry.register(SPEC, worker_id, [(first, 1)], FakeSink())
@@ -82,7 +82,7 @@ async def test_what_a_returning_worker_does_not_run_is_released() -> None:
 
 
 @virtual
-async def test_an_old_attempt_beside_the_new_one_does_not_cost_the_new_one() -> None:
+async def test_reporting_a_stale_and_a_current_attempt_drops_only_the_stale_one() -> None:
     rig = await leading()
     worker_id, _, job_id = await running(rig)
     await rig.registry.release(worker_id, [job_id], [1])
@@ -95,7 +95,7 @@ async def test_an_old_attempt_beside_the_new_one_does_not_cost_the_new_one() -> 
 
 
 @virtual
-async def test_a_job_cancelled_during_the_registration_is_among_what_must_stop() -> None:
+async def test_a_job_cancelled_during_registration_is_asked_to_stop() -> None:
     rig = await leading()
     worker_id, old, first = await running(rig, 2)
     rig.registry.disconnected(worker_id, old)
@@ -110,7 +110,7 @@ async def test_a_job_cancelled_during_the_registration_is_among_what_must_stop()
     rig.log.release()
     _, drop = await registering
     assert drop == []
-    assert new.events == [("stop", [(first, 1)])]  # its end is awaited, as it holds what it has
+    assert new.events == [("stop", [(first, 1)])]  # the leader waits for the attempt to end
 
 
 @virtual
@@ -133,7 +133,7 @@ async def test_losing_leadership_sends_every_worker_away() -> None:
     await rig.resign()
     assert rig.registry.sessions == {}
     await asyncio.sleep(REDIRECT_DELAY_S)
-    assert sink.events == [("moved", None)]  # nobody leads so far: it has to look for itself
+    assert sink.events == [("moved", None)]  # no leader is known, so the worker has to search
 
 
 @virtual
@@ -165,7 +165,7 @@ async def test_a_drain_ordered_while_the_worker_was_away_reaches_it_when_it_is_b
 
 
 async def replaced_by_the_next(rig: Rig) -> tuple[int, FakeSink, int]:
-    """A run that is asked to stop for a newer one; its worker, sink and job."""
+    """Starts a run and supersedes it with `cancel_other`. Returns its worker, sink and job id."""
     spec, plan = JobSpec("work"), Plan((Trigger("* * * * *"),))
     put = PutSchedule("s", spec, b"null", "", 0, 1 << 50, plan=plan)
     await rig.proposer.propose(put)
@@ -178,7 +178,7 @@ async def replaced_by_the_next(rig: Rig) -> tuple[int, FakeSink, int]:
 
 
 @virtual
-async def test_a_run_that_stands_in_the_way_is_asked_to_stop_and_its_end_is_awaited() -> None:
+async def test_a_superseded_run_is_asked_to_stop_and_the_next_run_waits_for_it() -> None:
     rig = await leading()
     worker_id, sink, job_id = await replaced_by_the_next(rig)
     assert sink.events[1:] == [("stop", [(job_id, 1)])]
@@ -247,7 +247,7 @@ async def test_a_failure_is_retried_when_its_policy_says_so_and_then_final() -> 
 
 
 @virtual
-async def test_a_worker_that_knows_better_says_when_a_retry_is_of_use() -> None:
+async def test_a_workers_retry_after_overrides_the_retry_policy() -> None:
     rig = await leading()
     spec = JobSpec("work", max_retries=1, retry=RetrySpec("fixed", 1_000, 1_000, False))
     worker_id, _, job_id = await running(rig, 1, spec)
@@ -257,7 +257,7 @@ async def test_a_worker_that_knows_better_says_when_a_retry_is_of_use() -> None:
 
 
 @virtual
-async def test_what_is_not_worth_a_retry_is_final_at_once() -> None:
+async def test_a_non_retryable_failure_is_final() -> None:
     rig = await leading()
     worker_id, _, job_id = await running(rig)
     await rig.registry.fail(worker_id, [AttemptError(job_id, 1, "Bad", "payload", retryable=False)])
@@ -274,7 +274,7 @@ async def test_progress_of_a_stale_attempt_is_refused() -> None:
 
 
 @virtual
-async def test_only_the_worker_that_holds_a_job_tells_of_it() -> None:
+async def test_only_the_worker_that_runs_a_job_may_report_progress_and_logs() -> None:
     rig = await leading()
     worker_id, _, job_id = await running(rig)
     other_id, _ = await rig.worker(1)
@@ -286,11 +286,11 @@ async def test_only_the_worker_that_holds_a_job_tells_of_it() -> None:
     assert rig.live.log_text(job_id) == [(1, "mine")]
     assert (
         rig.registry.progress(0, [(job_id, 1, 0.5, None)]) == []
-    )  # over HTTP nobody says who it is
+    )  # reports over HTTP carry no worker id
 
 
 @virtual
-async def test_what_a_lost_attempt_has_said_is_kept_with_it() -> None:
+async def test_the_live_log_of_a_lost_attempt_is_stored_with_the_attempt() -> None:
     rig = await leading()
     worker_id, _, job_id = await running(rig)
     for text, is_all in (("said to another leader", False), ("one", True), ("two", False)):
@@ -302,12 +302,12 @@ async def test_what_a_lost_attempt_has_said_is_kept_with_it() -> None:
     assert (attempt.outcome, attempt.log) == ("lost", "one\ntwo")
     assert attempt.error_message == f"worker w{worker_id} was lost: no heartbeat"
     assert worker_id not in rig.raft.state.tables.workers
-    assert rig.live.log_text(job_id) == []  # it is in the log, for every later leader
+    assert rig.live.log_text(job_id) == []  # the text is in the replicated state now
 
 
 @virtual
 async def test_jobs_that_lost_two_workers_together_are_not_all_blamed_for_it() -> None:
-    """One of them may have done it. It shows when it runs with none of the others."""
+    """One of the jobs may be the cause, so each is then run without the others."""
     rig = await leading()
     jobs, said = rig.raft.state.tables.jobs, "its last words"
     worker_id, _, first = await running(rig, 3)
@@ -319,7 +319,7 @@ async def test_jobs_that_lost_two_workers_together_are_not_all_blamed_for_it() -
     await rig.registry.remove_lost(worker_id, "connection lost")
     assert [jobs[first + n].failures for n in range(3)] == [0, 0, 0]
     await asyncio.sleep(GRACE_MS / 1000)
-    for _ in range(3 * (1 + JobSpec("").max_retries)):  # whoever asks for retries gets them
+    for _ in range(3 * (1 + JobSpec("").max_retries)):  # each job gets all of its retries
         assert jobs
         worker_id, sink = await rig.worker(4)
         await asyncio.sleep(10)
@@ -331,7 +331,7 @@ async def test_jobs_that_lost_two_workers_together_are_not_all_blamed_for_it() -
 
 
 @virtual
-async def test_beside_a_job_that_held_up_its_worker_no_other_one_is_to_blame() -> None:
+async def test_a_job_that_blocked_its_worker_clears_other_jobs_of_blame() -> None:
     rig = await leading()
     worker_id, _, first = await running(rig, 2)
     assert rig.registry.blocked(worker_id, 30.0)
@@ -344,7 +344,7 @@ async def test_beside_a_job_that_held_up_its_worker_no_other_one_is_to_blame() -
 
 @virtual
 @pytest.mark.parametrize("fraction", [50.0, -0.1, float("nan")])
-async def test_a_fraction_that_is_none_is_left_out(fraction: float) -> None:
+async def test_an_invalid_progress_fraction_is_dropped(fraction: float) -> None:
     rig = await leading()
     worker_id, _, job_id = await running(rig)
     rig.registry.progress(worker_id, [(job_id, 1, fraction, "half")])

@@ -1,4 +1,4 @@
-"""Keys: how they begin, what they are good for, and how they end."""
+"""Tests API keys: enabling access control, permissions, expiry, revocation and rotation."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def bearer(key: str) -> dict[str, str]:
 
 
 async def opened(api: Api, **wanted: Any) -> dict[str, str]:
-    """Switches access control on; the headers of the first admin."""
+    """Enables access control and returns the request headers of the first admin."""
     answer = await api("POST", "/v1/access/init", {"grace_seconds": 0, **wanted})
     assert answer.status == 201, answer
     return bearer(answer.json["key"])
@@ -39,7 +39,7 @@ async def made(api: Api, admin: dict[str, str], role: str, **wanted: Any) -> dic
     return bearer(answer.json["key"])
 
 
-async def test_nobody_is_asked_for_a_key_until_there_is_one(api: Api) -> None:
+async def test_no_key_is_required_until_access_control_is_enabled(api: Api) -> None:
     assert await api.get("/v1/access") == {
         "enabled": False, "grace_until": None, "key_id": None, "name": None, "role": None,
         "tenant": None, "queues": [], "payloads": True, "expires_at": None,
@@ -114,7 +114,7 @@ async def test_a_revoked_key_and_an_expired_one_end_at_once(api: Api) -> None:
     assert shown["name"] == "submitter"
 
 
-async def test_what_waits_and_streams_end_with_their_key(
+async def test_long_polls_and_streams_end_when_their_key_is_revoked(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth_middleware, "CHECK_INTERVAL_S", 0.01)
@@ -154,12 +154,12 @@ async def test_what_waits_and_streams_end_with_their_key(
     assert not await kept
 
 
-async def test_a_key_is_found_wherever_clients_write_it(api: Api) -> None:
+async def test_a_key_is_accepted_as_a_bearer_token_or_in_its_own_header(api: Api) -> None:
     key = (await opened(api))["Authorization"].split()[1]
     for headers in (
         {"Authorization": f"bearer  {key} "},
         {"X-Quorate-Key": key},
-        {"X-Quorate-Key": key, "Authorization": "Basic dTpw"},  # that is for a proxy
+        {"X-Quorate-Key": key, "Authorization": "Basic dTpw"},  # Basic credentials are for a proxy
     ):
         assert (await api("GET", "/v1/jobs", **headers)).status == 200
 
@@ -217,7 +217,7 @@ async def test_wrong_keys_are_slowed_down_and_right_ones_are_not(
     assert b"quorate_access_refused 10.0" in (await api("GET", "/metrics", **admin)).raw
 
 
-async def test_a_key_for_some_queues_knows_no_others(api: Api) -> None:
+async def test_a_key_limited_to_some_queues_cannot_see_or_use_others(api: Api) -> None:
     other = await api.submit(queue="other")
     admin = await opened(api)
     mine = await made(api, admin, "submitter", queues=["mail", "default"])
@@ -258,7 +258,7 @@ async def test_a_worker_for_some_queues_gets_no_job_of_others(api: Api) -> None:
     assert (await api("POST", f"/v1/workers/{theirs}/poll", **mine)).code == "unknown_worker"
 
 
-async def test_who_may_not_see_payloads_sees_null(api: Api) -> None:
+async def test_a_key_without_payload_access_sees_null_payloads(api: Api) -> None:
     admin = await opened(api)
     job = (await api("POST", "/v1/jobs", {"name": "t", "payload": {"to": "ann"}}, **admin)).json
     assert job["payload"] == {"to": "ann"}
@@ -284,8 +284,8 @@ async def test_who_may_not_see_payloads_sees_null(api: Api) -> None:
     assert (await api.get(path, **trusted))["payload"] == {"to": "ann"}
 
 
-async def test_who_sees_no_payload_sees_no_message_that_may_quote_it(api: Api) -> None:
-    """Whatever a command has printed stands in the error of its job."""
+async def test_a_key_without_payload_access_sees_no_error_messages(api: Api) -> None:
+    """An error message may quote the payload, for example in a shell command's output."""
     buried = await api.bury()
     steps = [{"id": "a", "name": "t", "max_retries": 0}, {"id": "b", "name": "t", "after": ["a"]}]
     flow = (await api("POST", "/v1/workflows", {"name": "w", "steps": steps})).json["id"]
@@ -304,12 +304,12 @@ async def test_who_sees_no_payload_sees_no_message_that_may_quote_it(api: Api) -
         assert (b"ValueError" in seen, b"no good" in seen) == (True, True), path
         seen = (await api("GET", path, **viewer)).raw
         assert (b"ValueError" in seen, b"no good" in seen) == (True, False), path
-    for text, found in (("no good", 0), ("ValueError", 2)):  # a filter tells as much
+    for text, found in (("no good", 0), ("ValueError", 2)):  # a filter must not leak it either
         assert len((await api.get(f"/v1/dlq?error={text}", **viewer))["items"]) == found
 
 
-async def test_who_awaits_a_result_that_is_not_for_his_key_is_told(api: Api) -> None:
-    """None would be taken for what the task returned."""
+async def test_awaiting_a_result_without_payload_access_raises(api: Api) -> None:
+    """Returning None would look like the task's return value."""
     admin = await opened(api)
     worker = await api.worker()
     for role, is_shown in (("operator", False), ("submitter", True)):
@@ -330,10 +330,10 @@ async def test_who_awaits_a_result_that_is_not_for_his_key_is_told(api: Api) -> 
                     await result
 
 
-async def test_plain_submissions_show_their_key_as_well(served: Served) -> None:
+async def test_fast_connections_check_keys_too(served: Served) -> None:
     lane = await served.connect()
     lane.send(post(JOB, "Authorization: Bearer qrt_0_0"))
-    assert (await lane.answer())[0] == 201  # nobody asks for keys yet
+    assert (await lane.answer())[0] == 201  # access control is still off
     lane.send(post(b'{"grace_seconds":0}', path="/v1/access/init"))
     key = (await lane.answer())[2]["key"]
     right, wrong = f"Authorization: Bearer {key}", f"Authorization: Bearer {key[:-1]}z"
@@ -347,7 +347,7 @@ async def test_plain_submissions_show_their_key_as_well(served: Served) -> None:
     assert msgspec.json.encode(answer[2]).count(b"qrt_") == 0
 
 
-async def test_nodes_know_each_other_and_may_do_little_else(api: Api) -> None:
+async def test_a_node_token_gives_access_to_history_but_not_to_jobs(api: Api) -> None:
     node = api.node.services
     keyring = Keyring.of(node)
     assert keyring.node_token() is None

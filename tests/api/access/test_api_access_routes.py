@@ -1,4 +1,4 @@
-"""Every route of the OpenAPI document, asked with every role and without a key."""
+"""Tests every route of the OpenAPI document with every role, a wrong key and no key."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cluster.machine.access.api_keys import Role
 
 HIDDEN = "a secret payload"
 NEEDS = {f"{row.method} {row.path}": row.need for row in TABLE}
-# What a reader may send although it is no GET.
+# POST routes that only read, and that a viewer may therefore use.
 READING_POSTS = {
     "POST /v1/jobs/status", "POST /v1/schedules/preview", "POST /v1/templates/{name}/preview",
     "POST /v1/templates/{name}/plan", "POST /v1/templates/compare",
@@ -40,7 +40,7 @@ BODIES: dict[str, Any] = {
 async def closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[Api, dict[str, str]]]:
-    """A node that asks for keys, with something in it, and a key of each role."""
+    """Yields a node with access control and some data, and a key for each role."""
     monkeypatch.setattr(job_count_event_stream, "STREAM_SECONDS_MAX", 0.0)
     async with serving(tmp_path) as api:
         await api.submit(payload=HIDDEN)
@@ -66,7 +66,7 @@ async def operations(api: Api) -> list[tuple[str, str]]:
 
 
 async def ask(api: Api, method: str, path: str, key: str) -> Any:
-    """Something sensible of the route; ids are those of things that are there."""
+    """Sends a plausible request to the route, with the id of an existing job and schedule."""
     places = {"job_id": "1", "schedule_id": "s", "worker_id": "w1", "key_id": "nobody"}
     url = re.sub(r"{(\w+)}", lambda found: places.get(found[1], "x"), path)
     body = BODIES.get(f"{method} {path}")
@@ -85,7 +85,7 @@ def allowed(need: Need, role: str) -> bool:
     )
 
 
-async def test_nothing_is_answered_that_the_table_does_not_allow(
+async def test_every_route_refuses_the_roles_that_the_table_does_not_allow(
     closed: tuple[Api, dict[str, str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth_middleware, "PAUSE_FIRST_S", 0.0)
@@ -107,7 +107,7 @@ async def test_nothing_is_answered_that_the_table_does_not_allow(
     assert refused > 200
 
 
-async def test_what_the_table_allows_is_let_in_and_a_viewer_changes_nothing(
+async def test_allowed_roles_are_accepted_and_a_viewer_changes_nothing(
     closed: tuple[Api, dict[str, str]],
 ) -> None:
     api, keys = closed
@@ -126,7 +126,7 @@ async def test_what_the_table_allows_is_let_in_and_a_viewer_changes_nothing(
             assert answer.status not in (401, 403), (name, answer)
 
 
-async def test_the_document_says_who_may(api: Api) -> None:
+async def test_the_openapi_document_lists_the_roles_of_a_route(api: Api) -> None:
     document = await api.get("/openapi.json")
     submit = document["paths"]["/v1/jobs"]["post"]
     assert submit["security"] == [{"key": []}, {}]

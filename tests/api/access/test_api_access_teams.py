@@ -1,4 +1,4 @@
-"""Keys for the queues of a team: nothing of another one is found, changed or in the way."""
+"""Tests that a key limited to a team's queues cannot see, change or collide with other teams."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Headers = dict[str, str]
 
 @pytest.fixture
 async def teams(api: Api) -> tuple[Headers, Headers, Headers]:
-    """`(admin, red, blue)`"""
+    """Returns the request headers of an admin, team red and team blue."""
     first = await api("POST", "/v1/access/init", {"grace_seconds": 0})
     found = [first.json["key"]]
     for team in ("red", "blue"):
@@ -59,7 +59,7 @@ async def test_a_list_finds_the_few_jobs_of_a_team_among_many(
     assert (found, pages) == (ids[::-1], 2)
 
 
-async def test_unique_and_idempotency_keys_of_teams_never_meet(
+async def test_unique_and_idempotency_keys_of_teams_do_not_collide(
     api: Api, teams: tuple[Headers, Headers, Headers]
 ) -> None:
     _, red, blue = teams
@@ -112,7 +112,7 @@ async def test_schedules_belong_to_the_team_of_their_queue(
     assert moved.code == "forbidden"
 
 
-async def test_what_is_done_to_many_jobs_is_done_to_ones_own(
+async def test_bulk_operations_affect_only_the_teams_own_jobs(
     api: Api, teams: tuple[Headers, Headers, Headers]
 ) -> None:
     admin, red, blue = teams

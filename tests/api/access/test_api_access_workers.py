@@ -1,4 +1,4 @@
-"""Workers show a key when they connect, and running jobs outlive it."""
+"""Tests that workers authenticate when they connect, and can finish jobs after a key expires."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OFFER = {"name": "w", "slots": 4, "queues": ["default"], "tasks": ["t"], "labels
 
 
 class Worker:
-    """A socket that speaks as a worker does."""
+    """A WebSocket client that speaks the worker protocol."""
 
     def __init__(self, socket: Any) -> None:
         self.socket = socket
@@ -25,7 +25,7 @@ class Worker:
         await self.socket.send_bytes(msgspec.msgpack.encode(frame))
 
     async def hear(self, *kinds: str) -> Any:
-        """The next frame of one of these kinds; None at the end."""
+        """Returns the next frame of one of these kinds, or None when the connection closes."""
         while (message := await self.socket.receive()).type is WSMsgType.BINARY:
             frame = msgspec.msgpack.decode(message.data)
             if frame[0] in kinds:
@@ -84,7 +84,7 @@ async def test_a_running_job_outlives_the_key_of_its_worker(
     assert await worker.hear("jobs")
     api.node.wall.advance(60_000)
     await worker.say("heartbeat")
-    kind, why = await worker.hear("drain")  # it gets no others
+    kind, why = await worker.hear("drain")  # the worker gets no further jobs
     assert kind and why.startswith("its key has expired: restart the worker with a valid key")
     assert "worker w1 finishes its jobs and leaves: its key has expired" in caplog.text
     await worker.say("done", 1, [[int(job), 1]], 0)
@@ -93,7 +93,7 @@ async def test_a_running_job_outlives_the_key_of_its_worker(
     await worker.socket.close()
 
 
-async def test_so_it_does_where_workers_poll(api: Api) -> None:
+async def test_a_running_job_outlives_the_key_of_a_polling_worker(api: Api) -> None:
     admin = await opened(api)
     _, key = await key_of(api, admin, expires_seconds=60)
     mine = {"Authorization": f"Bearer {key}"}
@@ -159,14 +159,14 @@ async def test_workers_without_a_key_are_named_and_slowed_down(
     assert pauses == [0.25, 0.5]
 
 
-async def test_connected_workers_go_on_when_keys_are_asked_for(
+async def test_connected_workers_keep_working_when_access_control_is_enabled(
     api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
     worker = await connected(api)
     admin = await opened(api)
     job = (await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"]
     assert await worker.hear("jobs")
-    again = await connected(api)  # within the grace others may come, too
+    again = await connected(api)  # new workers may connect during the grace period
     await again.socket.close()
     await api("POST", "/v1/access/close", **admin)
     await worker.say("done", 1, [[int(job), 1]], 0)

@@ -1,4 +1,4 @@
-"""The audit trail: what people change is written down with their name, and can be checked."""
+"""Tests that the audit trail records changes with their author, and that it can be verified."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def opened(api: Api) -> dict[str, str]:
 
 
 async def trail(api: Api, admin: dict[str, str]) -> list[AuditEntry]:
-    """Oldest first, page by page."""
+    """Reads all pages of the audit trail and returns the entries, oldest first."""
     found: list[AuditEntry] = []
     cursor: str | None = ""
     while cursor is not None:
@@ -32,8 +32,8 @@ async def trail(api: Api, admin: dict[str, str]) -> list[AuditEntry]:
     return found[::-1]
 
 
-async def test_changes_are_written_down_with_who_made_them(api: Api) -> None:
-    await api("POST", "/v1/queues/mail/pause")  # nobody is asked for a name yet
+async def test_changes_are_recorded_with_their_author(api: Api) -> None:
+    await api("POST", "/v1/queues/mail/pause")  # not recorded: access control is still off
     admin = await opened(api)
     job = (await api("POST", "/v1/jobs", {"name": "t", "delay_seconds": 60}, **admin)).json
     asked: list[tuple[str, str, Any]] = [
@@ -86,7 +86,7 @@ async def test_an_operation_outside_the_state_machine_is_recorded_with_its_outco
     assert await actions("members", {"id": "127.0.0.1:1"}, 504) == ["add member (requested)"]
 
 
-async def test_what_workers_do_and_what_strangers_try_is_no_part_of_it(api: Api) -> None:
+async def test_worker_activity_and_denied_requests_are_not_recorded(api: Api) -> None:
     admin = await opened(api)
     body = {"name": "w", "role": "worker"}
     key = (await api("POST", "/v1/keys", body, **admin)).json["key"]
@@ -119,7 +119,7 @@ async def test_a_request_about_many_jobs_is_one_entry(
     ]
 
 
-async def test_it_counts_all_jobs_of_a_request_also_where_their_payloads_are_equal(
+async def test_an_entry_counts_all_requested_jobs_even_with_equal_payloads(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.api.jobs.many.replay_payload_patch.PART_JOBS", 2)
@@ -130,7 +130,7 @@ async def test_it_counts_all_jobs_of_a_request_also_where_their_payloads_are_equ
     assert msgspec.json.decode(entry.after) == {"jobs": 2, "asked": 5}
 
 
-async def test_a_trail_that_was_touched_is_found_out(api: Api) -> None:
+async def test_tampering_with_the_trail_is_detected(api: Api) -> None:
     admin = await opened(api)
     for name in ("a", "b", "c"):
         await api("POST", f"/v1/queues/{name}/pause", **admin)
@@ -165,7 +165,7 @@ async def test_jobs_and_schedules_say_who_made_them(api: Api) -> None:
     schedule = {"name": "t", "every_seconds": 60, "tags": ["x"]}
     first = (await api("PUT", "/v1/schedules/s", schedule, **bob)).json
     assert (first["created_by"], first["tags"]) == (label, ["x"])
-    again = (await api("PUT", "/v1/schedules/s", schedule, **admin)).json  # another deploys it, too
+    again = (await api("PUT", "/v1/schedules/s", schedule, **admin)).json  # a different user
     assert (again["created_by"], again["version"]) == (label, first["version"])
     changed = (await api("PATCH", "/v1/schedules/s", {"tags": ["y"]}, **admin)).json
     assert (changed["created_by"], changed["tags"]) == (label, ["y"])

@@ -1,4 +1,4 @@
-"""Jobs of a tenant whose payloads are encrypted, beside those of others."""
+"""Tests the jobs and schedules of a tenant with encrypted payloads, next to other tenants."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ async def test_dead_letters_of_several_tenants_are_replayed_with_their_own_paylo
     assert [job.payload for job in jobs] == [b'"p"', b'"p"']
 
 
-async def test_who_encrypts_what_belongs_to_nobody_hears_what_stays_plain(api: Api) -> None:
-    """By its name a queue `mail.high` is one of a tenant `mail`."""
+async def test_encrypting_the_default_tenant_lists_the_queues_left_plain(api: Api) -> None:
+    """Judging by its name, the queue `mail.high` belongs to a tenant `mail`."""
     for queue in ("mail", "mail.high", "red.mail", "blue.mail"):
         await api.submit(queue=queue)
     assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["left_plain"] == []
@@ -46,7 +46,7 @@ async def test_who_encrypts_what_belongs_to_nobody_hears_what_stays_plain(api: A
     assert told.json["left_plain"] == ["blue.mail", "mail.high"]
 
 
-async def test_no_condition_looks_at_what_is_encrypted(api: Api) -> None:
+async def test_a_workflow_condition_on_an_encrypted_output_is_refused(api: Api) -> None:
     assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
     when = {"step": "a", "when": {"op": "==", "value": 1}}
     for queue, status in (("red.mail", 422), ("mail", 201)):

@@ -1,4 +1,4 @@
-"""A cluster that was given its first key in a file never answers without one."""
+"""Tests that a cluster with `access_key_file` always requires a key, and tests recovery keys."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from cluster.preflight import NodeStartError
 KEY = "qrt_0_" + "5e" * 32
 
 
-async def test_nothing_is_answered_before_the_key_is_known_either(tmp_path: Path) -> None:
+async def test_requests_are_refused_even_before_the_first_key_is_stored(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_text(f"{KEY}\n")
     shown = {"Authorization": f"Bearer {KEY}"}
     async with serving(tmp_path, access_key_file=file) as api:
         assert (await api("GET", "/v1/jobs")).status == 401
-        early = await api("GET", "/v1/jobs", **shown)  # nobody gives up because of a good key
+        early = await api("GET", "/v1/jobs", **shown)  # a valid key gets a retryable error
         assert (early.status, early.code) == (503, "not_ready")
         assert (await api("POST", "/v1/access/init")).code == "conflict"
         assert not api.node.writes
@@ -43,7 +43,7 @@ async def test_nothing_is_answered_before_the_key_is_known_either(tmp_path: Path
         assert entry["by"] == "access_key_file (0)"
 
 
-async def test_who_lost_all_admin_keys_adds_one_by_a_setting(tmp_path: Path) -> None:
+async def test_a_recovery_key_file_adds_an_admin_key(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_text(KEY)
     shown = {"Authorization": f"Bearer {KEY}"}
@@ -76,7 +76,7 @@ async def test_a_cluster_in_an_upgrade_names_the_command_that_ends_it(tmp_path: 
         assert "run `quorate cluster upgrade`" in refused.json["detail"]
 
 
-async def test_nor_is_a_plain_submission(served: Served) -> None:
+async def test_fast_connections_submit_nothing_before_the_first_key(served: Served) -> None:
     served.acceptor._keyring._is_closed = True
     lane = await served.connect()
     lane.send(post())
@@ -85,7 +85,7 @@ async def test_nor_is_a_plain_submission(served: Served) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "secret", KEY[:-30], KEY.upper()])
-def test_what_is_no_key_is_refused_with_the_way_to_one(text: str, tmp_path: Path) -> None:
+def test_an_invalid_key_file_is_refused_with_a_hint(text: str, tmp_path: Path) -> None:
     file = tmp_path / "key"
     with pytest.raises(NodeStartError, match="cannot be read"):
         read_first_key(file)

@@ -1,4 +1,4 @@
-"""How much a tenant may have, and how often anybody may submit."""
+"""Tests tenant quotas and the default limit on the submission rate."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tenants_rig import Tenants
 from cluster.api.access import quota_enforcement
 
 
-async def test_quotas_are_refused_by_their_name(tenants: Tenants) -> None:
+async def test_a_refusal_names_the_exceeded_quota(tenants: Tenants) -> None:
     quotas = {"jobs": 2, "schedules": 1, "submissions_per_minute": 4}
     said = await tenants("cluster", "PUT", "/v1/tenants/red", quotas)
     assert said.json["quotas"] == {
@@ -46,10 +46,10 @@ async def test_quotas_are_refused_by_their_name(tenants: Tenants) -> None:
     assert [(each["name"], each["pending"]) for each in listed] == [("blue", 1), ("red", 2)]
 
 
-async def test_default_is_what_belongs_to_no_tenant_and_no_tenant_by_that_name(
+async def test_the_name_default_is_reserved_and_accepts_only_rate_quotas(
     tenants: Tenants,
 ) -> None:
-    """It would be another one, whose jobs are called `default.mail`."""
+    """`default` means no tenant. A real tenant of that name would own `default.mail` instead."""
     key = {"name": "k", "role": "viewer", "tenant": "default"}
     grant = {"claim": "sub", "value": "*", "role": "viewer", "tenant": "default"}
     sign_on = {"issuer": "http://127.0.0.1:1", "client_id": "c", "grants": [grant]}
@@ -66,10 +66,10 @@ async def test_default_is_what_belongs_to_no_tenant_and_no_tenant_by_that_name(
     assert (await tenants("cluster", "PUT", "/v1/tenants/default", rates)).status == 200
 
 
-async def test_quotas_hold_for_what_arrives_together(
+async def test_quotas_hold_for_concurrent_requests(
     tenants: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing of it is in the state yet when the last one asks for room."""
+    """None of the requests is in the state yet when the last one is checked against the quota."""
     await tenants("cluster", "PUT", "/v1/tenants/red", {"jobs": 2, "schedules": 2})
     asked = {"pending": asyncio.Queue[str](), "count_schedules": asyncio.Queue[str]()}
 
@@ -96,7 +96,7 @@ async def test_quotas_hold_for_what_arrives_together(
         assert sorted(statuses) == [201, 201, 429, 429, 429]
 
 
-async def test_a_full_tenant_gets_no_jobs_in_other_ways_but_its_first_answers_again(
+async def test_a_full_tenant_cannot_trigger_retry_or_clone_but_gets_idempotent_replays(
     tenants: Tenants,
 ) -> None:
     once = {"Idempotency-Key": "once"}
@@ -158,7 +158,7 @@ async def test_a_tenant_sees_its_workers_limits_and_quotas_and_no_others(tenants
     assert (await tenants("red", "PUT", "/v1/tenants/red", {})).status == 403
 
 
-async def test_what_runs_and_what_is_sent_has_quotas_as_well(tenants: Tenants) -> None:
+async def test_running_jobs_and_submitted_bytes_have_quotas(tenants: Tenants) -> None:
     worker = await tenants.api.worker(queues=("red.mail", "red.web", "blue.web"), slots=9)
     said = await tenants(
         "cluster", "PUT", "/v1/tenants/red", {"running": 1, "bytes_per_minute": 99, "weight": 3}
@@ -182,10 +182,10 @@ async def test_what_runs_and_what_is_sent_has_quotas_as_well(tenants: Tenants) -
     assert [str(job.job_id) for job in await worker.take()] == [ids["red", "web"]]
 
 
-async def test_everybody_may_submit_so_often_a_minute(
+async def test_submissions_per_minute_are_limited_by_default(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also by the fast way, and unless an admin says otherwise."""
+    """The limit also applies to fast connections, and an admin can lift it."""
     assert quota_enforcement.SUBMISSIONS_MAX == 1_000
     monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 3)
     lane = await served.connect()
@@ -207,7 +207,7 @@ async def test_everybody_may_submit_so_often_a_minute(
     assert (await ask(b'{"name":"t"}', "/v1/jobs", key))[0] == 201
 
 
-async def test_a_tenant_above_its_quota_may_do_what_adds_no_jobs(tenants: Tenants) -> None:
+async def test_a_tenant_above_its_quota_may_make_changes_that_add_no_jobs(tenants: Tenants) -> None:
     expiring = {"name": "t", "queue_timeout_seconds": 1}
     dead = (await tenants("red", "POST", "/v1/jobs", expiring)).json["id"]
     tenants.api.node.wall.advance(2_000)

@@ -1,6 +1,6 @@
-"""People and programs that are known elsewhere get keys that soon end.
+"""Tests single sign-on (OpenID Connect), which exchanges a token for a short-lived API key.
 
-All issuers here are servers of the test on loopback.
+All issuers are servers that the tests run on loopback.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from cluster.machine.access.trusted_sso_issuers import SignOn
 
 PROVIDER = Path(__file__).parent / "provider"
 NOW_S = NOW_MS // 1000
-SECRET, SAID = "a b:ü/%", "a+b%3A%C3%BC%2F%25"  # and how a header says it
+SECRET, SAID = "a b:ü/%", "a+b%3A%C3%BC%2F%25"  # the secret, and its encoding in a Basic header
 GRANTS = [
     {"claim": "groups", "value": "ops", "role": "operator"},
     {"claim": "sub", "value": "repo:acme/*", "role": "submitter", "tenant": "acme"},
@@ -43,7 +43,7 @@ GRANTS = [
 
 
 class Issuer:
-    """Tells its keys, and signs whatever is asked."""
+    """A fake OpenID Connect issuer that publishes its keys and signs any claims."""
 
     def __init__(self) -> None:
         self.keys = {"k1": self._key("k1")}
@@ -79,7 +79,7 @@ class Issuer:
         return web.json_response({"keys": [*self.odd_keys, *known]})
 
     async def _give_token(self, request: web.Request) -> web.Response:
-        """To who says the secret in the way, and in no other, that this issuer takes."""
+        """Issues a token if the client sends the secret only by the method that is advertised."""
         form = await request.post()
         head = request.headers.get("Authorization")
         in_form = form.get("client_secret") == SECRET and head is None
@@ -111,7 +111,7 @@ async def issuer() -> AsyncIterator[Issuer]:
 
 @pytest.fixture
 async def closed(api: Api, issuer: Issuer) -> dict[str, str]:
-    """The cluster asks for keys and knows the issuer; the headers of its admin."""
+    """Enables access control, registers the issuer, and returns the admin's request headers."""
     first = await api("POST", "/v1/access/init", {"grace_seconds": 0})
     admin = {"Authorization": f"Bearer {first.json['key']}"}
     asked = {"issuer": issuer.url, "client_id": "quorate", "grants": GRANTS, "session_seconds": 600}
@@ -120,7 +120,7 @@ async def closed(api: Api, issuer: Issuer) -> dict[str, str]:
     return admin
 
 
-async def test_who_signs_on_again_may_not_submit_more_often(
+async def test_signing_on_again_does_not_reset_the_submission_rate_limit(
     api: Api, closed: dict[str, str], issuer: Issuer
 ) -> None:
     await api("PUT", "/v1/tenants/default", {"submissions_per_minute": 2}, **closed)
@@ -132,7 +132,7 @@ async def test_who_signs_on_again_may_not_submit_more_often(
             assert (await api("POST", "/v1/jobs", {"name": "t"}, **key)).status == status
 
 
-async def test_a_token_is_good_for_a_key_of_its_role(
+async def test_a_token_is_exchanged_for_a_key_with_the_granted_role(
     api: Api, closed: dict[str, str], issuer: Issuer
 ) -> None:
     ops = await api("POST", "/v1/access/login", {"token": issuer.token(groups=["x", "ops"])})
@@ -145,7 +145,7 @@ async def test_a_token_is_good_for_a_key_of_its_role(
     job = await api("POST", "/v1/jobs", {"name": "t", "queue": "mail"}, **key)
     assert (job.status, job.json["queue"]) == (201, "mail")
     assert (await api("GET", "/v1/keys", **key)).status == 403
-    assert issuer.asked == 1  # no request waits for it
+    assert issuer.asked == 1  # the issuer's configuration is cached
     api.node.wall.advance(601_000)
     ended = await api("GET", "/v1/jobs", **key)
     assert (ended.status, "`quorate access login`" in ended.json["detail"]) == (401, True)
@@ -153,7 +153,7 @@ async def test_a_token_is_good_for_a_key_of_its_role(
     assert (entry["action"], entry["by"]) == ("create", f"repo:acme/shop (acme.{made['id']})")
 
 
-async def test_what_is_wrong_with_a_token_gets_nobody_in(
+async def test_invalid_or_unauthorized_tokens_are_refused(
     api: Api, closed: dict[str, str], issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth_middleware, "PAUSE_FIRST_S", 0.0)
@@ -175,7 +175,7 @@ async def test_what_is_wrong_with_a_token_gets_nobody_in(
         ("nonsense", 422),
         (issuer.token(groups=["others"]), 403),
         (issuer.token(email="x@never", email_verified=False), 403),
-        (issuer.token(email="x@never", email_verified="false"), 403),  # as Apple says it
+        (issuer.token(email="x@never", email_verified="false"), 403),  # Apple sends a string
         (issuer.token(email="x@never", email_verified=0), 403),
         (issuer.token(header={"crit": ["odd"], "odd": 1}, groups=["ops"]), 401),
     ]:
@@ -202,14 +202,14 @@ async def test_new_keys_of_the_issuer_are_found_and_cannot_be_used_to_flood_it(
 @pytest.mark.parametrize(
     "header", [{"cat": "cl_B7d4"}, {"org.apereo.cas": 1}, {"x5c": ["A" * 4000]}]
 )
-async def test_what_a_token_says_beyond_the_standard_is_passed_over(
+async def test_nonstandard_token_headers_are_ignored(
     api: Api, closed: dict[str, str], issuer: Issuer, header: dict[str, Any]
 ) -> None:
     asked = {"token": issuer.token(header=header, groups=["ops"])}
     assert (await api("POST", "/v1/access/login", asked)).status == 201
 
 
-async def test_a_key_that_nobody_here_can_read_takes_nothing_from_the_others(
+async def test_an_unsupported_signing_key_does_not_break_the_other_keys(
     api: Api, closed: dict[str, str], issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.api.access.oidc_token_verification.FRESH_SECONDS", 0.0)
@@ -226,10 +226,10 @@ async def test_a_key_that_nobody_here_can_read_takes_nothing_from_the_others(
 
 
 @pytest.mark.parametrize("methods", [None, ["private_key_jwt", "client_secret_post"]])
-async def test_the_secret_is_said_as_the_issuer_takes_it(
+async def test_the_client_secret_is_sent_by_the_method_that_the_issuer_supports(
     issuer: Issuer, methods: list[str] | None
 ) -> None:
-    """One that tells no way takes it in a header: the default of the standard."""
+    """If the issuer lists no method, the secret goes in a Basic header, the standard's default."""
     issuer.methods = methods
     asking = Issuers()
     sign_on = SignOn("people", issuer.url, "quorate")
@@ -242,7 +242,7 @@ async def test_the_secret_is_said_as_the_issuer_takes_it(
     ("said", "scheme"),
     [("https, http", "https"), ("http,https", "http"), ("", "http"), ("x", "http")],
 )
-async def test_the_way_back_has_the_scheme_of_the_browser(
+async def test_the_redirect_uri_has_the_scheme_that_the_browser_used(
     api: Api, closed: dict[str, str], said: str, scheme: str
 ) -> None:
     answer = await api.client.get(
@@ -274,7 +274,7 @@ async def test_a_wrong_issuer_changes_nothing(api: Api, closed: dict[str, str]) 
 )
 async def test_a_browser_signs_on_with_a_real_provider(tmp_path: Path) -> None:
     async with serving(tmp_path, encryption_key="ab" * 32) as api:
-        api.node.wall.advance(round(time.time() * 1000) - NOW_MS)  # the provider has its own
+        api.node.wall.advance(round(time.time() * 1000) - NOW_MS)  # the provider uses real time
         port, back = unused_port(), f"{api.url}/v1/access/return"
         process = await create_subprocess_exec(
             "node", PROVIDER / "provider.mjs", str(port), back, stdout=PIPE, stderr=PIPE
@@ -317,7 +317,7 @@ async def _sign_on(api: Api, issuer: str) -> None:
 
 
 async def _browse(browser: aiohttp.ClientSession, url: str, name: str) -> URL | int:
-    """Follows the way through the provider's forms to the address with the key, or the refusal."""
+    """Submits the provider's forms. Returns the final URL with the key, or the error status."""
     form: dict[str, str] | None = None
     for _ in range(20):
         method = "GET" if form is None else "POST"

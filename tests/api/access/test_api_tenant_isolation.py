@@ -1,5 +1,5 @@
-"""The wall between tenants: one of them tries the names of others on every route that the OpenAPI
-document has, and is told what it would be told of names that nobody has."""
+"""Tests tenant isolation on the /v1 routes of the OpenAPI document: a tenant that uses another
+tenant's names gets the same responses as for names that do not exist."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cluster.api.access import quota_enforcement
 
 VICTIMS = [f"t{n}" for n in range(9)]
 SECRET = "their-own-business"
-# What stands in bodies besides the smallest one: names of others, wherever a body may have them.
+# Additional request bodies. Upper-case placeholders are replaced by another tenant's names.
 MORE: dict[str, list[dict[str, Any]]] = {
     "POST /v1/jobs": [
         {"name": "t", "queue": "QUEUE", "unique_key": "KEY", "on_conflict": "replace"},
@@ -55,7 +55,7 @@ BY_RESOURCE_TYPE = {
     "channels": "CHANNEL", "events": "EVENT", "tenants": "NAME", "checkins": "CHECKIN",
     "hooks": "HOOK", "rules": "RULE", "templates": "TEMPLATE",
 }  # fmt: skip
-# Streams go on for ever; a page of the past or of the present says so with its time.
+# Skipped routes: the streams, which never end, and the channel test, which sends a message.
 LEFT_OUT = {"GET /v1/workers/stream", "GET /v1/stats/stream", "POST /v1/channels/{name}/test"}
 
 Headers = dict[str, str]
@@ -66,7 +66,7 @@ def bearer(made: Any) -> Headers:
 
 
 async def settle(api: Api, tenant: str, key: Headers) -> dict[str, str]:
-    """What a tenant has, under names that nobody else uses."""
+    """Creates the tenant's resources under unique names, and returns the names by placeholder."""
     own = {
         kind: f"{kind.lower()}-of-{tenant}"
         for kind in (*BY_RESOURCE_TYPE.values(), *PLACES.values())
@@ -102,7 +102,7 @@ async def settle(api: Api, tenant: str, key: Headers) -> dict[str, str]:
 
 
 async def belongings(api: Api, keys: dict[str, Headers]) -> list[Any]:
-    """All that tenants see of themselves."""
+    """Returns the lists of all resources of the victims, as each victim sees them."""
     lists = ("jobs", "schedules", "workflows", "locks", "queues", "secrets", "alerts", "channels",
              "checkins", "hooks", "rules", "templates",
              "keys", "dlq", "undo")  # fmt: skip
@@ -118,7 +118,7 @@ def filled(value: Any, names: dict[str, str]) -> Any:
 
 
 def without_names(text: str) -> str:
-    """What an answer says, whoever it is about and whenever."""
+    """Masks the names, keys and numbers in a response, so that two responses can be compared."""
     text = re.sub(r"qrt_\w+|/v1/checkins/[^\"]+", "KEY", text)
     text = re.sub(r"\b(\w+-of-\w+|t\d)\b", "NAME", text)
     return re.sub(r"\d+", "#", re.sub(r'"etag":"[^"]*"|\b[0-9a-f]{12,}\b', "#", text))
@@ -133,7 +133,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
 @pytest.mark.parametrize(
     "requests", [400, pytest.param(100_000, marks=[pytest.mark.nightly, pytest.mark.timeout(7200)])]
 )
-async def test_names_of_others_are_like_names_of_nobody(
+async def test_names_of_other_tenants_behave_like_unknown_names(
     api: Api, requests: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 1_000_000)
@@ -155,7 +155,8 @@ async def test_names_of_others_are_like_names_of_nobody(
         for method in sorted(methods)
         if f"{method.upper()} {path}" not in LEFT_OUT and path.startswith("/v1/")
     ]
-    # What the thief makes under a name of somebody is there next time, and so it is with nobody's.
+    # Each victim has a fixed set of unknown names. A resource that a thief creates under a victim's
+    # name still exists in later requests, and so must its counterpart.
     nobodys = {
         tenant: {kind: f"{kind.lower()}-of-x{tenant}" for kind in owned[tenant]}
         | {
@@ -175,7 +176,7 @@ async def test_names_of_others_are_like_names_of_nobody(
         victim = rng.choice(VICTIMS)
         body = rng.choice([BODIES.get(name), *MORE.get(name, [])])
         if name == "POST /v1/jobs" and body == BODIES[name]:
-            body = {"name": "t", "unique_key": "KEY"}  # the same one twice is no news of others
+            body = {"name": "t", "unique_key": "KEY"}  # a repeat reveals nothing about others
         if name == "POST /v1/messages" and body == BODIES[name]:
             body = {"job": {"name": "t", "unique_key": "KEY"}}
         if name == "POST /v1/tasks":

@@ -1,4 +1,4 @@
-"""Tenants: each has names of its own, and another one's things answer like missing ones."""
+"""Tests that each tenant has its own namespace, in which other tenants' resources look missing."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def test_the_same_names_mean_something_else_in_each_tenant(tenants: Tenant
     ]  # fmt: skip
 
 
-async def test_workflows_and_locks_of_tenants_never_meet(tenants: Tenants) -> None:
+async def test_workflows_and_locks_of_tenants_do_not_collide(tenants: Tenants) -> None:
     graph = {"name": "w", "key": "night", "steps": [{"id": "a", "name": "t", "queue": "mail"}]}
     ids = set()
     for who in ("cluster", "red", "blue"):
@@ -101,7 +101,7 @@ async def test_an_admin_of_a_tenant_makes_keys_for_it_and_sees_no_others(tenants
 
 
 async def trail(tenants: Tenants, who: str) -> list[dict[str, Any]]:
-    """Entry by entry, newest first."""
+    """Reads the audit trail one entry per page, newest first."""
     found: list[dict[str, Any]] = []
     cursor: str | None = ""
     while cursor is not None:
@@ -127,11 +127,11 @@ async def test_an_admin_of_a_tenant_sees_who_changed_its_things_and_nothing_of_o
             ("PUT", f"/v1/limits/{who}.customer/c42", {"concurrency": 1}),
             ("PUT", f"/v1/tenants/{who}", {"jobs": 5}),
             ("PATCH", f"/v1/tasks/{who}.nightly", {"paused": True}),
-            ("PATCH", "/v1/tasks/nightly", {"paused": True}),  # everybody's
+            ("PATCH", "/v1/tasks/nightly", {"paused": True}),  # applies to all tenants
         ):
             assert (await tenants("cluster", method, path, body)).status == 200, path
     moved = (await tenants("blue", "POST", "/v1/jobs", {"name": "t", "delay_seconds": 60})).json
-    for queue in ("red.web", "red.mail"):  # the first move tells of blue
+    for queue in ("red.web", "red.mail"):  # the entry of the first move names blue
         await tenants("cluster", "PATCH", f"/v1/jobs/{moved['id']}", {"queue": queue})
     lead = (await tenants.get("red", "/v1/access"))["key_id"]
     await tenants.api("POST", "/v1/queues/mail/resume", **rotated)
@@ -165,7 +165,7 @@ async def test_an_admin_of_a_tenant_sees_who_changed_its_things_and_nothing_of_o
     assert f"k (red.{lead})" in {entry["by"] for entry in whole}
 
 
-async def test_dead_letters_and_changes_of_a_deleted_tenant_are_not_those_of_the_next(
+async def test_a_recreated_tenant_inherits_no_dead_letters_or_audit_entries(
     tenants: Tenants,
 ) -> None:
     await tenants("red", "POST", "/v1/queues/mail/pause")
@@ -214,7 +214,7 @@ async def test_finished_jobs_of_a_deleted_tenant_leave_the_history(tenants: Tena
         assert (await tenants.get(who, f"/v1/jobs/{ids[who]}"))["status"] == "cancelled"
     assert (await tenants("cluster", "DELETE", "/v1/tenants/red")).status == 204
     await asyncio.gather(*tenants.api.node.history_recorder._erase_tasks)
-    while history._maintenance.step():  # what its thread does in the next minute
+    while history._maintenance.step():  # normally done by the history's thread within a minute
         pass
     history._deleted_tenants.clear()  # The job is not merely hidden.
     assert (await tenants("cluster", "GET", f"/v1/jobs/{ids['red']}")).code == "unknown_job"
@@ -275,7 +275,7 @@ async def test_a_worker_key_without_a_tenant_is_told_how_to_store_rules_and_temp
 
 
 async def test_nothing_of_another_tenant_is_found_by_any_route(tenants: Tenants) -> None:
-    """Every route that a tenant may use, with ids of another one's things and of none."""
+    """Calls each tenant route with another tenant's ids and with unknown ids, and compares."""
     api = tenants.api
     job = (await tenants("blue", "POST", "/v1/jobs", {"name": "t", "payload": SECRET})).json["id"]
     schedule = {"name": "t", "every_seconds": 60, "payload": SECRET}
@@ -319,7 +319,7 @@ async def test_nothing_of_another_tenant_is_found_by_any_route(tenants: Tenants)
                 text = re.sub(rf"\b{value}\b", "ID", text)
             told.append((answer.status, text))
         assert told[0] == told[1], name
-        assert told[0][0] in (404, 422), (name, told[0])  # or the body is wrong for anybody
+        assert told[0][0] in (404, 422), (name, told[0])  # 422: the body is invalid for any id
         assert SECRET not in told[0][1]
         tables = api.node.raft.state.tables
         assert (len(tables.jobs), len(tables.schedules), len(tables.workers)) == (1, 1, 1), name
@@ -328,7 +328,7 @@ async def test_nothing_of_another_tenant_is_found_by_any_route(tenants: Tenants)
     assert tried > 25
 
 
-async def test_the_fast_way_of_plain_submissions_knows_tenants(served: Served) -> None:
+async def test_fast_connections_submit_to_the_queues_of_the_keys_tenant(served: Served) -> None:
     async def ask(body: bytes, path: str, key: str = "") -> Any:
         lane = await served.connect()
         lane.send(post(body, *([f"Authorization: Bearer {key}"] if key else []), path=path))
@@ -359,7 +359,7 @@ async def test_lists_have_full_pages_and_name_no_jobs_of_others(tenants: Tenants
 
 
 async def _starts(tenants: Tenants, *queues: str) -> list[str]:
-    """Whose jobs begin, of one of each."""
+    """Submits one job for each tenant, and returns the queues of the jobs that start."""
     for who in ("red", "blue"):
         await tenants(who, "POST", "/v1/jobs", {"name": "t"})
     worker = await tenants.api.worker(queues=("*",))
@@ -370,7 +370,7 @@ async def _starts(tenants: Tenants, *queues: str) -> list[str]:
     return sorted(found)
 
 
-async def test_a_pause_of_a_task_is_that_of_a_tenant(tenants: Tenants) -> None:
+async def test_pausing_a_task_affects_only_one_tenant(tenants: Tenants) -> None:
     paused = await tenants("red", "POST", "/v1/tasks/t/pause", {"note": "card reader"})
     assert (paused.json["name"], paused.json["paused"]) == ("t", True)
     assert [task["name"] for task in (await tenants.get("red", "/v1/tasks"))["items"]] == ["t"]
@@ -383,7 +383,7 @@ async def test_a_pause_of_a_task_is_that_of_a_tenant(tenants: Tenants) -> None:
     (job,) = (await tenants.get("red", "/v1/jobs?status=pending"))["items"]
     why = await tenants.get("red", f"/v1/jobs/{job['id']}/why")
     assert why["explanation"].startswith("task t is paused since")
-    # Who looks after the cluster says the same with the tenant's name, or stops everybody's.
+    # A cluster admin controls one tenant's task with the tenant prefix, and all without it.
     await tenants("cluster", "POST", "/v1/tasks/red.t/resume")
     await tenants("cluster", "POST", "/v1/tasks/blue.t/pause")
     assert (await tenants.get("blue", "/v1/tasks/t"))["paused"]
@@ -401,7 +401,7 @@ async def _waits_for_nothing(tenants: Tenants, who: str) -> bool:
     return "task_paused" not in [each["gate"] for each in why["obstacles"]]
 
 
-async def test_limits_and_breakers_of_tasks_are_those_of_a_tenant(tenants: Tenants) -> None:
+async def test_limits_and_breakers_of_a_task_affect_only_one_tenant(tenants: Tenants) -> None:
     limited = await tenants("red", "PATCH", "/v1/tasks/t", {"concurrency": 1, "breaker": 2})
     assert (limited.json["concurrency"], limited.json["breaker"]) == (1, 2)
     for who in ("red", "blue"):
@@ -416,14 +416,14 @@ async def test_limits_and_breakers_of_tasks_are_those_of_a_tenant(tenants: Tenan
     assert (await tenants.get("blue", "/v1/tasks/t"))["breaker_opened_at"] is None
 
 
-async def test_a_task_with_the_whole_name_is_meant_first(tenants: Tenants) -> None:
-    """As in programs from before tenants had tasks of their own."""
+async def test_an_exact_task_name_takes_precedence_over_a_tenant_prefix(tenants: Tenants) -> None:
+    """Programs from before per-tenant task controls may have a task named `red.t`."""
     await tenants("blue", "POST", "/v1/jobs", {"name": "red.t", "delay_seconds": 60})
     await tenants("cluster", "POST", "/v1/tasks/red.t/pause")
     assert not (await tenants.get("red", "/v1/tasks/t"))["paused"]
 
 
-async def test_what_was_deleted_can_be_stored_again(tenants: Tenants) -> None:
+async def test_a_deleted_schedule_can_be_recreated_from_the_audit_trail(tenants: Tenants) -> None:
     body = {
         "name": "t", "schedule": "0 3 * * *", "timezone": "Europe/Berlin", "queue": "mail",
         "payload": {"queue": "red.x"}, "max_retries": 7, "tags": ["a"],

@@ -1,4 +1,4 @@
-"""What a program does with a client that openapi-python-client made of /openapi.json."""
+"""A program that uses the client that openapi-python-client generates from /openapi.json."""
 
 from __future__ import annotations
 

@@ -18,10 +18,10 @@ import pytest
 
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 CHROMIUM = next(filter(None, map(shutil.which, NAMES)), None)
-SETTLES_MS = 2_000  # until rates are known
+SETTLES_MS = 2_000  # time for the page to compute rates before a screenshot
 FOLDER = os.environ.get("SCREENSHOTS")
 PATIENCE_MS = 60_000  # After a slow response, the page waits up to 25 s before it polls again.
-# No name is looked up, and nothing but this machine can be reached, whatever a page would try.
+# Disables name lookups, so that a page can reach nothing but 127.0.0.1.
 ALONE = "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"
 UNUSED = (
     # These features start two more renderers for each window.
@@ -48,7 +48,7 @@ _browsers: dict[asyncio.AbstractEventLoop, Any] = {}
 
 
 class Browsing:
-    """A page and all that it did which it should not."""
+    """A browser page. `faults` lists script errors, popups, foreign requests and CSP violations."""
 
     def __init__(self, page: Any, url: str) -> None:
         self.page = page
@@ -131,7 +131,7 @@ class Browsing:
                 await self.page.get_by_text(text).first.wait_for(timeout=2_000)
 
     async def beside(self, url: str) -> Browsing:
-        """A page of another node; what it does wrong counts here, too."""
+        """Opens a second page on another node. Both pages share the list of faults."""
         other = Browsing(await self.page.context.new_page(), url)
         other.faults = self.faults
         await other.open()

@@ -1,5 +1,5 @@
-"""A small shop's jobs, for a page that has something to show: some work, some fail with three
-causes, one queue is paused, one task nobody knows."""
+"""A sample shop that gives the dashboard something to show: jobs that succeed, jobs that fail for
+three different reasons, and a task that no worker offers."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def charge(number: int, card: str | None) -> dict[str, Any]:
 
 
 def orders() -> list[dict[str, Any]]:
-    """All at once; what fails is told apart by FAILURES."""
+    """Returns all jobs of the shop. `FAILURES` has the number of failing jobs for each cause."""
     return [
         *(charge(number, "visa") for number in range(60)),
         *(charge(number, None) for number in range(FAILURES["card"])),
@@ -106,7 +106,7 @@ async def ask(client: Client, method: str, path: str, body: Any) -> Any:
 
 
 async def fill(client: Client) -> None:
-    """Submits everything, and waits until all that can end has ended."""
+    """Creates the schedules and jobs, and waits until all expected failures have happened."""
     for name, when in SCHEDULES.items():
         body = {
             "name": "send_receipt",
@@ -126,7 +126,7 @@ async def fill(client: Client) -> None:
 
 @asynccontextmanager
 async def customers(client: Client) -> AsyncIterator[None]:
-    """Who buy something all the time."""
+    """Submits a steady stream of jobs while the context is open."""
 
     async def buy() -> None:
         receipt = {"customer": "ada", "number": 1}
@@ -141,7 +141,7 @@ async def customers(client: Client) -> AsyncIterator[None]:
 
 
 def busy_hour() -> list[Point]:
-    """A past for a node that has none yet: a wave of orders, and lately more failures."""
+    """Returns a made-up hour of statistics: a wave of orders and a recent burst of failures."""
     chance = Random(7)
     return [
         Point(
@@ -154,7 +154,7 @@ def busy_hour() -> list[Point]:
 
 @asynccontextmanager
 async def shop_node() -> AsyncIterator[str]:
-    """A real node in this event loop, as if it had served the shop for an hour; its URL."""
+    """Yields the URL of a real node in this event loop, with an hour of made-up statistics."""
     raft, http = (f"127.0.0.1:{free_port()}" for _ in range(2))
     with TemporaryDirectory() as folder:
         async with Node(Settings(http=http, listen=raft, data=Path(folder), fsync=False)) as node:

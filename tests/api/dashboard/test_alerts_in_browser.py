@@ -1,4 +1,4 @@
-"""Whoever opens the page can have people told of what fails, and sees what has ended."""
+"""Tests creating channels and alerts and downloading a report, in a real browser."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_an_alert_is_made_and_fires(tmp_path: Path, monkeypatch: pytest.Mo
         await at.sees("acknowledged by somebody without a key")
         await client.jobs.cancel(job.id)
         while "send" not in [row.name for row in await client.reports.get()]:
-            pass  # each answer takes a moment
+            pass  # each request paces the loop
         await at.open("#report")
         await at.sees("send")
         async with at.page.expect_download() as saved:

@@ -1,4 +1,4 @@
-"""The page as it is served: to browsers only, small, with a policy that lets nothing else in."""
+"""Tests how the dashboard is served: to browsers only, small, and with a strict CSP."""
 
 import gzip
 import hashlib
@@ -12,7 +12,7 @@ BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 BYTES_MAX = 120_000
 
 
-async def test_a_browser_gets_the_page_and_others_what_they_got(api):
+async def test_a_browser_gets_the_page_and_other_clients_get_404(api):
     page = await api("GET", "/", **BROWSER)
     assert page.status == 200 and page.headers["Content-Type"] == "text/html; charset=utf-8"
     for accept in ("*/*", "application/json"):
@@ -21,7 +21,7 @@ async def test_a_browser_gets_the_page_and_others_what_they_got(api):
         assert "does not accept HTML" in answer.json["detail"]
 
 
-async def test_the_policy_lets_in_nothing_but_the_page(api):
+async def test_the_content_security_policy_allows_only_own_assets(api):
     page = await api("GET", "/", **BROWSER)
     policy = dict(
         rule.split(" ", 1) for rule in page.headers["Content-Security-Policy"].split("; ")
@@ -38,7 +38,7 @@ async def test_the_policy_lets_in_nothing_but_the_page(api):
         assert part.status == 200 and part.headers["X-Content-Type-Options"] == "nosniff"
 
 
-def test_the_page_is_small_and_turns_no_text_into_elements():
+def test_the_page_is_small_and_never_inserts_raw_html():
     parts = {name: (STATIC / name).read_bytes() for name in [*ASSET_NAMES, "index.html"]}
     assert sum(len(gzip.compress(part)) for part in parts.values()) < BYTES_MAX
     vendored = {"preact.js", "hooks.js", "htm.js"}
@@ -48,12 +48,12 @@ def test_the_page_is_small_and_turns_no_text_into_elements():
         assert set(addresses) <= {b"http://www.w3.org/2000/svg"}, name
 
 
-def test_vendored_parts_are_what_they_were():
+def test_vendored_files_match_their_checksums():
     sums = dict(line.split("  ")[::-1] for line in (STATIC / "SHA256SUMS").read_text().splitlines())
     assert {name: hashlib.sha256((STATIC / name).read_bytes()).hexdigest() for name in sums} == sums
 
 
-async def test_a_part_that_the_browser_has_is_not_sent_again(api):
+async def test_an_unchanged_asset_is_not_sent_again(api):
     part = await api("GET", "/dashboard/main.js")
     again = await api("GET", "/dashboard/main.js", If_None_Match=part.headers["ETag"])
     assert (again.status, again.raw) == (304, b"")
@@ -63,8 +63,8 @@ async def test_a_part_that_the_browser_has_is_not_sent_again(api):
 @pytest.mark.parametrize(
     ("site", "status"), [("same-origin", 201), ("cross-site", 403), ("same-site", 403)]
 )
-async def test_only_the_page_itself_writes(api, site, status):
-    """Also behind a proxy that changes the Host."""
+async def test_only_same_origin_pages_may_write(api, site, status):
+    """This also holds behind a proxy that rewrites the Host header."""
     proxied = {"Origin": "https://jobs.example", "Sec-Fetch-Site": site}
     assert (await api("POST", "/v1/jobs", {"name": "t"}, **proxied)).status == status
     bare = {"Sec-Fetch-Site": site}

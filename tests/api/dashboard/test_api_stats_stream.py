@@ -1,4 +1,4 @@
-"""The stream of counts, and counts over time, as a browser asks for them."""
+"""Tests the server-sent stream of job counts, and the time series that the dashboard reads."""
 
 import asyncio
 import itertools
@@ -17,7 +17,7 @@ def quick(monkeypatch):
 
 
 async def events(answer):
-    """`(id, kind, data)` of each event, comments left out."""
+    """Yields `(id, kind, data)` for each event, and skips comments."""
     fields = {}
     async for line in answer.content:
         text = line.decode().rstrip("\n")
@@ -29,7 +29,7 @@ async def events(answer):
             fields = {}
 
 
-async def test_the_first_event_has_all_and_later_ones_what_changed(api):
+async def test_the_first_event_has_all_counts_and_later_events_only_changes(api):
     async with api.client.get("/v1/stats/stream") as answer:
         assert answer.headers["Content-Type"].startswith("text/event-stream")
         told = events(answer)
@@ -41,8 +41,8 @@ async def test_the_first_event_has_all_and_later_ones_what_changed(api):
         assert changed["jobs"]["pending"] == 1 and "workers" not in changed
 
 
-async def test_what_was_so_only_when_a_reader_came_does_not_stay(api, monkeypatch):
-    """The others were never told of it, so for them nothing has changed when it is over."""
+async def test_a_transient_value_that_only_a_new_reader_saw_is_corrected(api, monkeypatch):
+    """The other readers never saw the value, so for them nothing changes when it reverts."""
     running = 0
     monkeypatch.setattr(job_count_event_stream, "counts_of", lambda services: {"running": running})
     async with api.client.get("/v1/stats/stream") as first:
@@ -54,7 +54,7 @@ async def test_what_was_so_only_when_a_reader_came_does_not_stay(api, monkeypatc
             assert b'"running":0' in await asyncio.wait_for(reader.events.get(), 10)
 
 
-async def test_who_comes_back_sees_nothing_older_than_before(api):
+async def test_a_reconnecting_reader_gets_nothing_older_than_its_last_event(api):
     await api.submit()
     seen = api.node.raft.applied_index + 1
     asked = asyncio.create_task(
@@ -80,8 +80,8 @@ def test_a_slow_reader_is_told_to_reload():
     assert reader.events.get_nowait() is None and reader.events.empty()
 
 
-async def test_who_reads_nothing_for_long_finds_reload_as_the_last_event(api, monkeypatch):
-    """On a real socket, whose buffers are full before anything waits here."""
+async def test_a_stalled_reader_gets_reload_as_its_last_event(api, monkeypatch):
+    """Uses a real socket, whose buffers must fill up before the node queues any events."""
     looks = itertools.count()
     monkeypatch.setattr(job_count_event_stream, "EVERY_SECONDS", 0.001)
     monkeypatch.setattr(
@@ -96,7 +96,7 @@ async def test_who_reads_nothing_for_long_finds_reload_as_the_last_event(api, mo
     writer.close()
 
 
-async def test_nobody_looks_when_nobody_reads(api):
+async def test_polling_stops_when_the_last_reader_leaves(api):
     counts = api.client.server.app[STREAM]
     async with api.client.get("/v1/stats/stream") as answer:
         await anext(events(answer))
@@ -112,7 +112,7 @@ async def test_a_node_that_stops_ends_its_streams(api):
         assert [each async for each in told] == []
 
 
-async def test_series_count_steps_and_say_what_is_not_known(api):
+async def test_series_have_one_value_per_step_and_null_for_unknown_steps(api):
     await api.submit()
     api.node.wall.advance(10_000)
     await api.submit()
@@ -125,7 +125,7 @@ async def test_series_count_steps_and_say_what_is_not_known(api):
     assert (await api.get("/v1/stats/series/queues"))["queues"]["default"][-1] == 2
 
 
-async def test_a_node_that_joined_learns_the_past_from_another(pair):
+async def test_a_new_node_fetches_past_series_from_another_node(pair):
     leader, follower = pair
     await leader.submit()
     follower.node.raft.restore(leader.node.raft.snapshot())

@@ -1,4 +1,4 @@
-"""The morning after a bad deploy, for one who has never seen the page."""
+"""Tests that a new user can fix and replay the failures of a bad deploy in a few clicks."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def orders() -> list[dict[str, Any]]:
 
 
 async def fail_all(node: Node, client: Client, count: int) -> None:
-    """As a worker with the bad release does."""
+    """Fails `count` jobs, as a worker with the bad release would."""
     body = {"name": "bad", "slots": AT_ONCE, "queues": ["default"], "tasks": ["charge"]}
     worker = msgspec.json.decode((await ask(client, "POST", "/v1/workers", body)).body)["worker_id"]
     while count:
@@ -66,7 +66,7 @@ async def fail_all(node: Node, client: Client, count: int) -> None:
         count -= len(jobs)
 
 
-async def test_one_cause_of_many_is_found_mended_and_replayed(
+async def test_one_cause_of_many_is_found_fixed_and_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # At either size, the replay takes more than one request.

@@ -1,4 +1,4 @@
-"""Work that runs elsewhere stands beside the schedules."""
+"""Tests how the Schedules screen shows check-ins and time zones, in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whoever has a key of one team opens the page with it, and is asked again when it has ended."""
+"""Tests signing in to the dashboard with a tenant's API key or by single sign-on."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorate.testing import local_node
 pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 
-async def test_a_key_is_asked_for_when_it_is_needed_and_when_it_has_ended() -> None:
+async def test_the_page_asks_for_a_key_at_first_and_after_revocation() -> None:
     async with local_node() as url, Client(url) as anybody, browsing(url) as at:
         await anybody.upgrade()
         first = await anybody.access.init(grace=0)
@@ -25,7 +25,7 @@ async def test_a_key_is_asked_for_when_it_is_needed_and_when_it_has_ended() -> N
                 viewer = await lead.access.create("ann", "viewer")
                 key = at.page.locator("[name=key]")
                 await at.open()
-                for _ in range(2):  # the first tries were refused
+                for _ in range(2):  # the first requests for the stream are refused
                     await at.page.wait_for_event("response", lambda got: "/stream" in got.url)
                 assert await at.page.get_by_text("does not answer").count() == 0
                 await key.fill(viewer.key)
@@ -46,8 +46,8 @@ async def test_a_key_is_asked_for_when_it_is_needed_and_when_it_has_ended() -> N
                 await at.sees("This cluster requires an API key")
 
 
-async def test_a_link_leads_to_its_place_also_for_who_signs_on_first() -> None:
-    """The issuer is played by the test: it sends the browser back with a key."""
+async def test_a_deep_link_survives_single_sign_on() -> None:
+    """The test mocks the issuer, and redirects the browser back with a key."""
     async with local_node() as url, Client(url) as anybody, browsing(url) as at:
         await anybody.upgrade()
         first = await anybody.access.init(grace=0)

@@ -1,4 +1,4 @@
-"""The log of a job in a real browser: readable, and followed whatever happens to the nodes."""
+"""Tests a job's log in a real browser: terminal formatting, search, and a leader failover."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def test_a_log_looks_as_in_a_terminal() -> None:
 
 
 @pytest.mark.usefixtures("forked")
-async def test_a_log_is_followed_through_the_end_of_the_leader(tmp_path: Path) -> None:
+async def test_a_live_log_continues_after_the_leader_is_killed(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, flags=FLAGS) as cluster:
         leader = await cluster.leader()
         follower = next(node for node in cluster.nodes if node is not leader)
@@ -61,5 +61,5 @@ async def test_a_log_is_followed_through_the_end_of_the_leader(tmp_path: Path) -
             said = await at.page.locator("pre.log").text_content()
             lines = len((said or "").splitlines())
             await at.sees(f"encoded {lines + 20} of 600 segments")
-            await at.sees("encoded 1 of 600 segments")  # what was said before is still there
+            await at.sees("encoded 1 of 600 segments")  # earlier lines are still shown
             await at.sees("running · attempt 1")

@@ -1,4 +1,4 @@
-"""Jobs are found on the page by what was noted of them, and all that match are cancelled."""
+"""Tests finding jobs by metadata and cancelling all matches, in a real browser."""
 
 from __future__ import annotations
 

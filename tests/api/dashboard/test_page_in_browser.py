@@ -1,4 +1,4 @@
-"""The page in a real browser: what people come for, by keyboard and mouse, and hostile texts."""
+"""Tests the dashboard in a real browser: main tasks, keyboard use, XSS and leader failover."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def get(client: Client, path: str) -> Any:
     return msgspec.json.decode((await client.transport.request("GET", path)).body)
 
 
-async def test_the_cause_of_many_failures_is_found_mended_and_replayed() -> None:
+async def test_the_cause_of_many_failures_is_found_fixed_and_replayed() -> None:
     async with shop_node() as url, open_shop(url) as client, browsing(url) as at:
         async with customers(client):
             await at.open()
@@ -61,7 +61,7 @@ async def test_the_cause_of_many_failures_is_found_mended_and_replayed() -> None
             assert ended["payload"] == {**job["payload"], "card": "visa"}
 
 
-async def test_a_running_job_is_followed_by_keyboard_on_a_phone_in_the_dark() -> None:
+async def test_a_running_job_is_followed_by_keyboard_on_a_phone_in_dark_mode() -> None:
     phone = {"viewport": {"width": 390, "height": 800}, "color_scheme": "dark"}
     async with local_node() as url, open_shop(url), browsing(url, **phone) as at:
         await at.open()
@@ -81,7 +81,7 @@ async def test_a_running_job_is_followed_by_keyboard_on_a_phone_in_the_dark() ->
         assert "filter=name%3Aencode_video" in at.page.url and "job=" in at.page.url
         await at.picture("dashboard-phone")
         width = await at.page.evaluate("document.documentElement.scrollWidth")
-        assert width == 390  # nothing sticks out
+        assert width == 390  # no horizontal overflow
         await at.page.keyboard.press("Escape")
         await at.page.locator(".drawer").wait_for(state="detached")
 
@@ -132,7 +132,7 @@ ATTACKS = (
 
 
 def hostile_jobs() -> list[dict[str, Any]]:
-    """200 of them, with an attack in every field that takes any text."""
+    """Returns about 200 jobs with an injection attempt in every free-text field."""
     return [
         {"name": ATTACKS[n % 10], "queue": ATTACKS[n // 10 % 10], "tags": [ATTACKS[(n + 3) % 9]],
          "payload": {ATTACKS[(n + 1) % 10]: ATTACKS[n % 10]}, "max_retries": 0,
@@ -143,7 +143,7 @@ def hostile_jobs() -> list[dict[str, Any]]:
 
 
 async def fail_hostile(client: Client) -> None:
-    """A worker whose name, errors and logs attack as well."""
+    """Fails jobs as a worker whose name, errors and logs contain injection attempts too."""
     names = list(ATTACKS[:9])
     labels = {ATTACKS[0]: ATTACKS[1]}
     body = {"name": ATTACKS[1], "slots": 100, "queues": names, "tasks": names, "labels": labels}
@@ -161,7 +161,7 @@ async def fail_hostile(client: Client) -> None:
 
 
 async def attack_operators(client: Client) -> None:
-    """In what they say of tasks, keys and alerts, and in what a job needs."""
+    """Puts injection attempts into tasks, limits, channels, alerts and job requirements."""
     first, second, third = (quote(text, safe="") for text in ATTACKS[:3])
     down = {"open": True, "note": ATTACKS[3]}
     await ask(client, "POST", f"/v1/tasks/{first}/breaker", down)
@@ -187,7 +187,7 @@ async def look_around(at: Browsing) -> None:
             await at.settles()
 
 
-async def test_texts_that_attack_stay_texts() -> None:
+async def test_injected_markup_is_shown_as_text() -> None:
     async with local_node(worker_ttl_seconds=600) as url, Client([url]) as client:
         await client.upgrade()
         await ask(client, "POST", "/v1/jobs/batch", hostile_jobs())
@@ -205,13 +205,13 @@ async def test_texts_that_attack_stay_texts() -> None:
             await at.open()
             await look_around(at)
             await at.page.evaluate("location.hash = 'failures'")
-            await at.sees(ATTACKS[1])  # as it was written
+            await at.sees(ATTACKS[1])  # shown literally
             assert await at.page.evaluate("window.hurt") is None
             assert await at.page.evaluate("document.querySelectorAll('iframe, base').length") == 0
 
 
 async def waiting(at: Browsing, count: int) -> None:
-    """Until the page says that so many jobs wait."""
+    """Waits until the page shows `count` waiting jobs."""
     await at.page.get_by_role("link", name=re.compile(rf"^Waiting {count}\b")).wait_for()
 
 
@@ -229,8 +229,8 @@ async def test_a_page_outlives_the_leader(tmp_path: Path) -> None:
             await orphan.settles()  # It has loaded the members, to which it will offer links.
             leader.signal(signal.SIGKILL)
             await leader.wait()
-            await ask(client, "POST", "/v1/jobs", {"name": "b"})  # once another one leads
-            await waiting(at, 2)  # it went on by itself
+            await ask(client, "POST", "/v1/jobs", {"name": "b"})  # waits for a new leader
+            await waiting(at, 2)  # the page updates without a reload
             await orphan.sees("This node does not answer.")
             others = orphan.page.get_by_role("alert").get_by_role("link")
             await expect(others).to_have_count(2)

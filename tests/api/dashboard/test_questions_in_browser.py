@@ -1,4 +1,4 @@
-"""Whoever opens the page answers what functions ask, and so does who has got a link."""
+"""Tests answering the questions of durable functions in the dashboard and through a link."""
 
 from __future__ import annotations
 

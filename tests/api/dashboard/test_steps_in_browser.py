@@ -1,4 +1,4 @@
-"""What a function has done, on the page of its job, in a real browser."""
+"""Tests the steps of a durable function on its job's page, in a real browser."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 PLAN = {"text": "<img src=x onerror=alert(1)>"}
 
 
-async def test_steps_come_as_they_end_and_are_done_again() -> None:
+async def test_steps_appear_as_they_end_and_can_be_rerun() -> None:
     done: list[str] = []
 
     def plan() -> dict[str, str]:

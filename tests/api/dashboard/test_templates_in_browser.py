@@ -1,4 +1,4 @@
-"""Templates are filled in, compared and taken back by people who open the page."""
+"""Tests filling in, comparing and rolling back templates, in a real browser."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WANTED = {
 }  # fmt: skip
 
 
-async def test_a_template_is_filled_in_and_taken_back() -> None:
+async def test_a_template_is_filled_in_and_rolled_back() -> None:
     payload = {name: {"$param": name} for name in PARAMETERS}
     async with local_node() as url, Client(url) as client, browsing(url) as at:
         for task in ("report", "reprot"):

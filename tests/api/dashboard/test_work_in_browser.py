@@ -1,4 +1,4 @@
-"""Jobs chosen by a filter, what workers do just now, and workflows as graphs, in a real browser."""
+"""Tests job actions, a worker's current jobs, and workflow graphs, in a real browser."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorate.testing import local_node
 pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 
-async def test_a_worker_shows_what_it_does() -> None:
+async def test_a_workers_page_shows_its_running_jobs() -> None:
     async with (
         local_node() as url,
         Client([url]) as client,
@@ -51,7 +51,7 @@ async def test_a_job_that_waits_is_changed_and_runs_at_once() -> None:
         await at.sees('"/photos/1.jpg@80"')
 
 
-async def test_all_that_match_are_forgotten_after_their_number_was_told() -> None:
+async def test_all_matching_jobs_are_counted_purged_and_restored() -> None:
     async with (
         local_node() as url,
         Client([url]) as client,
@@ -71,10 +71,10 @@ async def test_all_that_match_are_forgotten_after_their_number_was_told() -> Non
         await at.sees("Failed 60")
 
 
-async def test_what_can_be_replayed_is_although_much_cannot(
+async def test_a_replay_continues_after_a_part_in_which_every_job_conflicts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Other jobs have the keys of the newest two, which are a part of their own."""
+    """The two newest dead letters fill one request, and other jobs hold their unique keys."""
     monkeypatch.setattr("cluster.api.jobs.dead_letters.dead_letter_routes.IDS_MAX", 2)
     keys = [{}, *({"unique_key": key, "unique_ttl_seconds": 0} for key in "ab")]
     async with shop_node() as url, Client([url]) as client:
@@ -92,7 +92,7 @@ async def test_what_can_be_replayed_is_although_much_cannot(
             await at.sees("2 jobs failed permanently")
 
 
-# Points of edges that lie in boxes, but for their ends, or beyond the picture.
+# Counts the points of edges, except their ends, that lie inside a box or outside the picture.
 HIDDEN = """() => {
   const frame = document.querySelector("svg.graph").getBoundingClientRect();
   const boxes = [...document.querySelectorAll(".step .box")]
@@ -120,7 +120,7 @@ async def test_no_edge_of_a_graph_runs_behind_a_step() -> None:
         assert await at.page.evaluate(HIDDEN) == 0
 
 
-async def test_a_step_says_what_another_one_must_return() -> None:
+async def test_a_step_shows_its_condition_on_another_steps_result() -> None:
     when = {"pointer": "/total", "op": ">", "value": 100}
     steps = [
         {"id": "price", "name": "t"},

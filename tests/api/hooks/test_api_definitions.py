@@ -1,4 +1,4 @@
-"""Who may store and read rules and hooks, and which definitions are refused."""
+"""Tests who may store and read rules and hooks, and which definitions are refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A delivery has a job or a visible reason, whatever its sender puts into headers and body."""
+"""Tests that every webhook delivery either starts a job or reports why it did not."""
 
 from __future__ import annotations
 
@@ -237,7 +237,7 @@ async def test_slack_gets_an_empty_body_where_it_would_act_on_one(api: Api) -> N
     assert (await send('{"type": "event_callback", "event": {"type": "message"}}')).json["is_new"]
 
 
-async def test_a_delivery_without_the_key_of_its_hook_is_told_so(
+async def test_a_delivery_without_the_hooks_job_key_gets_a_reason(
     api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
     await hook(api, "token", job={"name": "t", "key": "/customer"})

@@ -1,4 +1,4 @@
-"""What others deliver starts a job, once."""
+"""Tests that an incoming webhook delivery starts its job exactly once."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ async def test_a_delivery_starts_its_job_once(api: Api) -> None:
     assert (await deliver(api, '{"ref": "next"}')).json["is_new"]
 
 
-async def test_what_has_failed_runs_again(api: Api) -> None:
-    """As the button "Redeliver" means it."""
+async def test_a_repeated_delivery_retries_its_failed_job(api: Api) -> None:
+    """That is what a user of GitHub's "Redeliver" button expects."""
     await api("PUT", "/v1/hooks/code", HOOK)
     job_id = (await deliver(api, "{}")).json["job_id"]
     worker = await api.worker(queues=("builds",))
@@ -63,7 +63,7 @@ async def test_what_has_failed_runs_again(api: Api) -> None:
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] != "failed"
 
 
-async def test_a_forged_one_is_refused_and_counted(api: Api) -> None:
+async def test_a_forged_delivery_is_refused_and_counted(api: Api) -> None:
     await api("PUT", "/v1/hooks/code", HOOK)
     refused = await deliver(api, "{}", secret="guessed it")
     assert (refused.status, refused.code) == (401, "unauthorized")
@@ -76,7 +76,7 @@ async def test_a_forged_one_is_refused_and_counted(api: Api) -> None:
     assert (await api.get("/v1/jobs"))["items"] == []
 
 
-async def test_a_full_queue_is_told_but_not_to_who_repeats(api: Api) -> None:
+async def test_a_full_queue_refuses_new_deliveries_but_not_repeated_ones(api: Api) -> None:
     await api("PUT", "/v1/hooks/code", HOOK)
     first = await deliver(api, "1")
     await api("PATCH", "/v1/queues/builds", {"jobs_max": 1})
@@ -127,11 +127,11 @@ async def test_a_hook_of_a_tenant_starts_jobs_there(tenants: Tenants, api: Api) 
         ({"events": ["*.paid"]}, "followed by *"),
     ],
 )
-async def test_what_cannot_start_a_job_is_refused(api: Api, change: Any, told: str) -> None:
+async def test_an_invalid_hook_definition_is_refused(api: Api, change: Any, told: str) -> None:
     answer = await api("PUT", "/v1/hooks/code", {**HOOK, **change})
     assert 400 <= answer.status < 500
     assert told in answer.raw.decode()
 
 
-async def test_its_name_stands_in_an_address(api: Api) -> None:
+async def test_a_hook_name_with_a_slash_is_refused(api: Api) -> None:
     assert (await api("PUT", "/v1/hooks/a%2Fb", HOOK)).code == "validation"

@@ -1,4 +1,4 @@
-"""Events start the jobs of the rules that fit them, once."""
+"""Tests that an event starts one job for each rule that matches it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def rule(api: Api, name: str, event: str, **fields: Any) -> None:
 
 
 async def started(api: Api, event: str, payload: Any, **headers: str) -> list[Any]:
-    """Tasks and payloads of the jobs that it has started."""
+    """Sends an event and returns the task name and payload of each job that it started."""
     answer = await api("POST", f"/v1/events/{event}", {"payload": payload}, **headers)
     assert answer.status == 200, answer.json
     jobs = [await api.get(f"/v1/jobs/{job_id}") for job_id in answer.json["job_ids"]]
@@ -48,7 +48,7 @@ async def test_a_repeated_event_starts_nothing_more(api: Api) -> None:
     assert len((await api.get("/v1/jobs"))["items"]) == 1
 
 
-async def test_events_that_came_before_may_count(api: Api) -> None:
+async def test_a_rule_with_past_also_matches_earlier_events(api: Api) -> None:
     for number in (1, 2):
         await started(api, f"payment:{number}", number)
     await rule(api, "late", "payment:*")
@@ -70,7 +70,7 @@ async def test_past_events_are_those_from_before_the_rule(api: Api) -> None:
     assert sorted(job["payload"]["body"] for job in jobs) == [1, 2]
 
 
-async def test_events_on_their_way_start_one_job_of_a_new_rule(api: Api) -> None:
+async def test_events_concurrent_with_a_new_rule_start_one_job_each(api: Api) -> None:
     events = [started(api, f"payment:{n}", n) for n in range(20)]
     rules = [rule(api, "book", "payment:*", past=True) for _ in range(3)]
     await asyncio.gather(*events[:10], *rules, *events[10:])
@@ -101,7 +101,7 @@ async def test_an_event_that_cannot_be_kept_starts_nothing(
     assert len(kept_not.json["job_ids"]) == 1
 
 
-async def test_what_is_stored_is_not_stored_again(api: Api) -> None:
+async def test_storing_an_unchanged_rule_writes_no_log_entry(api: Api) -> None:
     await rule(api, "book", "payment:*")
     before = api.node.raft.applied_index
     await rule(api, "book", "payment:*")
@@ -134,12 +134,12 @@ async def test_a_tenant_has_events_of_its_own(tenants: Tenants) -> None:
         {"event": "a", "job": {"name": "t"}, "when": [{"op": "~", "value": 1}]},
     ],
 )
-async def test_what_starts_nothing_is_refused(api: Api, fields: dict[str, Any]) -> None:
+async def test_an_invalid_rule_is_refused(api: Api, fields: dict[str, Any]) -> None:
     assert (await api("PUT", "/v1/rules/r", fields)).status == 422
 
 
-async def test_jobs_of_one_key_follow_each_other(api: Api) -> None:
-    """Payments of a customer in their order, and a page in its last version."""
+async def test_jobs_with_the_same_key_run_in_order_or_are_debounced(api: Api) -> None:
+    """A customer's payments run in order, and a page is indexed only in its latest version."""
     await rule(api, "book", "payment:*", job={"name": "book", "key": "/customer"})
     last = {"name": "index", "key": "/id", "on_conflict": "after", "delay_seconds": 5}
     await rule(api, "index", "page:*", job=last)

@@ -1,4 +1,4 @@
-"""Signatures as the senders' own documents show them."""
+"""Tests webhook signature checks, with examples from the senders' own documentation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SLACK = (
     "T1DC2JH3J%2F397700885554%2F96rGlfmibIGlgcZRskXaIFfN&"
     "trigger_id=398738663015.47445629121.803a0bc887a14d10d2c447fce8b6703c"
 )
-# Sender, secret, headers, body, when it was sent; the id, unless the body says it; the event.
+# Sender, secret, headers, body, time of sending, expected delivery id and expected event.
 DOCUMENTED: list[tuple[str, str, dict[str, str], str, int, str, str]] = [
     (
         "github", "It's a Secret to Everybody",
@@ -93,7 +93,7 @@ def test_stripe_signs_time_and_body() -> None:
         verify_delivery("stripe", ["whsec_old"], said)
 
 
-def test_an_order_that_is_created_and_paid_is_told_twice() -> None:
+def test_shopify_deliveries_with_equal_bodies_differ_by_topic() -> None:
     digest = base64.b64encode(hmac.digest(b"s" * 9, b"{}", "sha256")).decode()
     ids = set()
     for topic in ("orders/create", "orders/paid", "orders/paid"):
@@ -104,7 +104,7 @@ def test_an_order_that_is_created_and_paid_is_told_twice() -> None:
     assert len(ids) == 2
 
 
-def test_slack_is_answered_what_it_asks() -> None:
+def test_a_slack_url_verification_yields_its_challenge() -> None:
     body = '{"type": "url_verification", "challenge": "3eZbrw1a"}'
     digest = hmac.new(b"s" * 9, f"v0:100:{body}".encode(), "sha256").hexdigest()
     headers = {"X-Slack-Signature": f"v0={digest}", "X-Slack-Request-Timestamp": "100"}
@@ -126,5 +126,5 @@ def test_slack_is_answered_what_it_asks() -> None:
         (b"[" * 600 + b"]" * 600, "application/json", "[" * 600 + "]" * 600),
     ],
 )  # fmt: skip
-def test_a_body_is_read_as_what_it_is(body: bytes, kind: str, data: Any) -> None:
+def test_a_body_is_parsed_as_json_form_or_text(body: bytes, kind: str, data: Any) -> None:
     assert data_of(body, kind) == data

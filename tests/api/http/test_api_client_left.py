@@ -1,4 +1,4 @@
-"""What is done for a client alone ends with it, at the node it asked and at the leader."""
+"""Tests that a long poll ends when its client disconnects, also when it was forwarded."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WAITING = {
 
 
 class SlowLeader:
-    """Says when it was asked, and whether it was heard to the end."""
+    """A fake leader that records whether it answered a request or the caller disconnected."""
 
     def __init__(self) -> None:
         self.asked = asyncio.Event()
@@ -41,7 +41,7 @@ class SlowLeader:
 
 
 async def abandoned(served: Served, leader: SlowLeader, request: bytes) -> None:
-    """A request to the follower that its client gives up once the leader has it."""
+    """Sends a request to the follower, and disconnects once it has reached the leader."""
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", leader.answer)
     async with TestServer(app) as server:

@@ -1,4 +1,4 @@
-"""A node that runs out of file descriptors: who is in stays in, who comes is told why not."""
+"""Tests a node that is short of file descriptors: it keeps old connections, refuses new ones."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Served:
         return self.clients[-1]
 
     def leave_room_for(self, count: int) -> None:
-        """So many descriptors more, and new work is refused."""
+        """Sets the limit so that connections are refused after `count` more descriptors."""
         lowest = os.open(os.devnull, os.O_RDONLY)
         os.close(lowest)
         self.vitals.files.limit = (lowest + count) * 10 // 9
@@ -55,7 +55,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     await node.close()
 
 
-async def test_who_is_in_stays_and_who_comes_is_told_why_not(served: Served) -> None:
+async def test_open_connections_keep_working_and_new_ones_get_503(served: Served) -> None:
     early = served.client()
     async with early.post("/v1/jobs", json=JOB) as answer:
         assert answer.status == 201
@@ -86,8 +86,8 @@ async def test_a_refused_connection_that_says_nothing_is_closed_by_its_client(
     writer.close()
 
 
-def test_a_low_number_says_nothing_while_many_are_open(caplog: pytest.LogCaptureFixture) -> None:
-    """Somebody left, and the next one was given that number."""
+def test_a_low_descriptor_does_not_clear_the_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """A low number may only mean that a closed descriptor was reused."""
     caplog.set_level(logging.INFO, "quorate.vitals")
     vitals = Vitals()
     vitals.files.limit = 1_000
@@ -99,6 +99,6 @@ def test_a_low_number_says_nothing_while_many_are_open(caplog: pytest.LogCapture
     assert not vitals.note_descriptor(900)
     assert not vitals.note_descriptor(10)
     assert vitals.warnings() == ["901 of 1,000 file descriptors are in use"]
-    vitals.check()  # counts, and there are few
+    vitals.check()  # counts the open descriptors, which are few
     assert vitals.note_descriptor(10)
     assert vitals.warnings() == []

@@ -1,4 +1,4 @@
-"""Connections that fall silent, and bytes that are no HTTP."""
+"""Tests connections that stall in the middle of a request, and malformed HTTP."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ HALVES = {
 
 
 @pytest.mark.parametrize("half", HALVES)
-async def test_half_a_request_is_not_waited_for_without_end(
+async def test_an_incomplete_request_times_out(
     served: Served, monkeypatch: pytest.MonkeyPatch, half: str
 ) -> None:
     monkeypatch.setattr(connection_timeouts, "SILENT_S", 0.02)
@@ -44,13 +44,12 @@ async def test_half_a_request_is_not_waited_for_without_end(
     for _ in range(40 if "more requests" in half else "after" in half):
         assert (await silent.answer())[0] in (200, 201)
     await silent.ended()
-    done.send(GET)  # nothing was missing there
+    done.send(GET)  # the idle connection is still open
     assert (await done.answer())[0] == 200
 
 
 async def test_no_body_follows_the_answer_to_head(served: Served) -> None:
-    """It would be read as the answer to the next request, perhaps that of another client of a
-    proxy."""
+    """A body would be read as the next response, which behind a proxy may be another client's."""
     client = await served.connect()
     client.send(post())
     assert (await client.answer())[0] == 201
@@ -65,7 +64,7 @@ async def test_no_body_follows_the_answer_to_head(served: Served) -> None:
 
 
 @pytest.mark.parametrize("request_", [GET, post(JOB, "X-Nobody-Knows: this"), GET + b"\r\n"])
-async def test_a_silence_between_requests_is_no_half_request(
+async def test_an_idle_connection_does_not_count_as_stalled(
     served: Served, request_: bytes
 ) -> None:
     client = await served.connect()
@@ -78,7 +77,7 @@ async def test_a_silence_between_requests_is_no_half_request(
         assert there._stall_timer is None
 
 
-async def test_half_a_request_behind_a_wait_does_not_end_it(served: Served) -> None:
+async def test_an_incomplete_pipelined_request_does_not_end_a_long_poll(served: Served) -> None:
     client = await served.connect()
     client.send(post())
     assert (await client.answer())[0] == 201
@@ -97,7 +96,7 @@ async def test_half_a_request_behind_a_wait_does_not_end_it(served: Served) -> N
     await client.ended()
 
 
-async def test_who_goes_on_in_time_is_answered(served: Served) -> None:
+async def test_a_slow_client_that_keeps_sending_is_answered(served: Served) -> None:
     request = post(JOB, "X-Nobody-Knows: this")
     slow = await served.connect()
     slow.send(request[:40])
@@ -118,7 +117,7 @@ async def test_all_connections_are_kept_for_the_same_time(served: Served) -> Non
     assert there.keepalive_timeout == KEEP_ALIVE_S
 
 
-async def test_a_probe_that_is_no_request_is_told_once_and_counted(
+async def test_a_malformed_request_is_logged_once_and_counted(
     served: Served, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(3):
@@ -134,7 +133,7 @@ async def test_a_probe_that_is_no_request_is_told_once_and_counted(
     assert b"quorate_http_malformed 3.0" in served.node.metrics.render()
 
 
-async def test_a_chunk_that_is_none_is_refused_in_one_line(
+async def test_a_malformed_chunk_is_refused_without_a_traceback(
     served: Served, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = await served.connect()
@@ -179,7 +178,7 @@ async def test_a_worker_may_be_silent_between_its_frames(served: Served) -> None
         (b"CAF\xe9 /v1/jobs HTTP/1.1", 400),
     ],
 )
-async def test_letters_that_are_no_utf_8_are_refused_in_words(
+async def test_bytes_that_are_not_utf_8_get_a_problem_response(
     served: Served, head: bytes, status: int
 ) -> None:
     client = await served.connect()

@@ -1,4 +1,4 @@
-"""The three levels of reads: who answers, from what, and how each is refused."""
+"""Tests the three read consistency levels: which node answers, and when a read is refused."""
 
 import asyncio
 
@@ -17,7 +17,7 @@ LOCAL |= {"/v1/cluster/log/entries"}
 LOCAL |= {"/", "/dashboard/{file}", "/answer/{link}"}
 LOCAL |= {"/v1/access/login", "/v1/access/return"}
 LOCAL |= {"/v1/stats/stream", "/v1/cells/{name}/member"}
-# A check-in writes, and is a GET as that is all that many programs can send.
+# A check-in writes, but accepts GET because many programs can send nothing else.
 WRITES = {"/v1/checkins/{name}/{secret}", "/v1/checkins/{name}/{secret}/{ending}"}
 T = {"name": "t"}
 
@@ -47,7 +47,7 @@ async def _honours_its_level(leader, follower, method, path):
         assert answer.headers["X-Quorate-Index"] == index, (path, level)
         assert follower.node.log.read_indexes == 0, (path, level)
     answer = await follower(method, f"{path}?consistency=linearizable", body)
-    # It is answered here, but not before it was confirmed.
+    # The follower answers by itself, after confirming the read index.
     assert answer.headers["X-Quorate-Index"] == "1", path
     assert (follower.node.log.read_indexes, leader.node.log.read_indexes) == (1, 0), path
     answer = await follower(method, f"{path}?consistency=perhaps", body)
@@ -56,7 +56,7 @@ async def _honours_its_level(leader, follower, method, path):
     assert "leader, linearizable, stale" in answer.json["detail"], path
 
 
-async def test_a_read_without_a_level_comes_from_the_leader_and_the_cluster_from_the_asked(pair):
+async def test_the_default_level_is_leader_except_for_the_cluster_status(pair):
     _, follower = pair
     assert (await follower("GET", "/v1/stats")).headers["X-Quorate-Index"] == "1000"
     assert (await follower("GET", "/v1/cluster")).json["node_id"] == "b"
@@ -110,7 +110,7 @@ async def test_a_read_that_cannot_be_confirmed_is_refused_and_a_stale_one_is_not
 
 
 async def test_a_confirmed_read_sees_a_job_as_finished_before_it_is_on_disk(api, node):
-    """Archived rows wait in memory first: the read must not fall between the two."""
+    """A finished job waits in memory before it is written, and reads must find it there."""
     node.history._writer_store.write = lambda *_, **__: (_ for _ in ()).throw(OSError("slow disk"))
     job_id = await api.submit()
     assert (await api("POST", f"/v1/jobs/{job_id}/cancel")).status == 200
@@ -123,7 +123,7 @@ async def test_a_confirmed_read_sees_a_job_as_finished_before_it_is_on_disk(api,
 
 
 @pytest.mark.parametrize("asked", ["follower", "leader"])
-async def test_what_a_history_lacks_is_found_in_another_one(pair, asked):
+async def test_a_job_missing_from_one_history_is_found_in_another(pair, asked):
     """A node that was restored from a snapshot never saw the job end."""
     leader, follower = pair
     lacking = follower if asked == "follower" else leader
@@ -164,7 +164,7 @@ async def test_another_node_answers_while_a_history_cannot_be_read(pair):
     assert (answer.status, answer.code) == (503, "history_unavailable")
 
 
-async def test_what_no_history_has_is_unknown_and_nobody_asks_in_circles(pair):
+async def test_a_job_in_no_history_is_unknown_and_causes_no_request_loop(pair):
     leader, follower = pair
     leader.node.log.add_peer("b", follower.url)
     leader.node.raft.state.next_job_id = 100  # job 7 ended long ago and was pruned everywhere
@@ -192,7 +192,7 @@ class Nothing:
 
 
 class Unreadable(Nothing):
-    """One whose disk fails."""
+    """A history whose disk fails."""
 
     async def lookup(self, job_id):
         raise HistoryError("the disk fails")
@@ -202,7 +202,7 @@ class Unreadable(Nothing):
 
 
 async def test_a_follower_waits_for_a_job_by_itself(pair):
-    """`wait` needs no leader either: each node hears of the end from the log."""
+    """`wait` does not need the leader, because every node sees the job's end in the log."""
     leader, follower = pair
     await leader.submit()
     follower.node.log.apply(leader.node.log.entries[-1])

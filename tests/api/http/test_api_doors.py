@@ -1,5 +1,8 @@
-"""Submissions reach a node by several ways: the ordinary server, fast connections (again, after
-something else) and followers. The same bytes get the same answer on each."""
+"""Tests that a submission gets the same response on every path ("door") into a node.
+
+The doors are aiohttp ("ordinary"), a fast connection ("fast"), a fast connection that has been
+handed to aiohttp before ("again"), and a follower.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +23,9 @@ from cluster.history import HistoryError
 
 BATCH = "/v1/jobs/batch"
 LIVE = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"
-KEY = "Idempotency-Key: %s"  # each door has its own
+KEY = "Idempotency-Key: %s"  # %s becomes the name of the door
 DOORS = ("ordinary", "fast", "again", "follower")
-# What differs from job to job, and by the way that an answer took.
+# Headers and fields that vary by job or by door, and are left out of comparisons.
 OWN_HEADERS = ("Date", "X-Quorate-Index", "Content-Length", "Location")
 OWN_FIELDS = re.compile(rb'"(?:job_id|id|ids|[a-z]+_at)":(?:"[^"]*"|\[[^]]*\])')
 
@@ -59,19 +62,19 @@ class Doors:
         self._follower = follower
 
     async def through(self, door: str, request: bytes) -> list[Any]:
-        """All answers on one connection."""
+        """Sends `request` through a door on a new connection, and returns all responses."""
         client = await (self._follower if door == "follower" else self.leader).connect()
         if door == "ordinary":
-            client.send(post(b"{"))  # whoever has sent such a thing stays there
+            client.send(post(b"{"))  # a malformed request keeps the connection on aiohttp
             assert (await client.answer())[0] >= 400
         elif door == "again":
-            client.send(LIVE)  # which only the ordinary server answers
+            client.send(LIVE)  # only aiohttp serves this route
             await client.answer()
         client.send(request.replace(b"%s", door.encode()))
         return [await shown(client) for _ in range(request.count(b"POST "))]
 
     async def key(self, **fields: Any) -> str:
-        """A header with a new one."""
+        """Creates an API key and returns its Authorization header."""
         client = await self.leader.connect()
         client.send(post(msgspec.json.encode({"name": "k", **fields}), self.admin, path="/v1/keys"))
         return f"Authorization: Bearer {(await client.answer())[2]['key']}"
@@ -117,14 +120,14 @@ async def doors(tmp_path: Path) -> AsyncIterator[Doors]:
         yield Doors(leader, follower)
 
 
-async def test_the_same_bytes_get_the_same_answer_on_every_way(doors: Doors) -> None:
+async def test_the_same_request_gets_the_same_response_on_every_path(doors: Doors) -> None:
     for name, request in REQUESTS.items():
         expected, *others = [await doors.through(door, request) for door in DOORS]
         assert others == [expected] * 3, name
     assert doors.leader.acceptor.submitted_total > 0  # so the fast path was taken
 
 
-async def test_so_they_do_with_keys_that_see_no_payloads(doors: Doors) -> None:
+async def test_all_paths_agree_for_a_key_without_payload_access(doors: Doors) -> None:
     await doors.ask_for_keys()
     blind = await doors.key(role="operator")
     for request in (post(JOB, blind), post(b"[%b]" % JOB, blind, KEY, path=BATCH)):
@@ -133,7 +136,7 @@ async def test_so_they_do_with_keys_that_see_no_payloads(doors: Doors) -> None:
         assert others == [expected] * 3
 
 
-async def test_so_they_do_with_keys_of_a_tenant(doors: Doors) -> None:
+async def test_all_paths_agree_for_a_tenants_key(doors: Doors) -> None:
     await doors.ask_for_keys()
     key = await doors.key(role="submitter", tenant="shop")
     before = doors.leader.acceptor.submitted_total
@@ -151,7 +154,7 @@ async def test_so_they_do_with_keys_of_a_tenant(doors: Doors) -> None:
     assert queues == {"shop.default", "shop.mail"}
 
 
-async def test_the_quota_of_a_tenant_holds_on_every_way(doors: Doors) -> None:
+async def test_the_quota_of_a_tenant_holds_on_every_path(doors: Doors) -> None:
     await doors.ask_for_keys()
     for door in DOORS:
         key = await doors.key(role="submitter", tenant=door)
@@ -166,7 +169,7 @@ async def test_the_quota_of_a_tenant_holds_on_every_way(doors: Doors) -> None:
     assert not doors.leader.node.services.quota_reservations._counts
 
 
-async def test_the_bound_of_a_queue_holds_for_fast_connections_at_the_same_time(
+async def test_a_queue_limit_holds_for_concurrent_fast_connections(
     doors: Doors,
 ) -> None:
     clients = [await doors.leader.connect() for _ in range(9)]
@@ -180,7 +183,7 @@ async def test_the_bound_of_a_queue_holds_for_fast_connections_at_the_same_time(
     assert not doors.leader.node.services.quota_reservations._counts
 
 
-async def test_a_repeated_batch_is_counted_once_on_every_way(
+async def test_a_repeated_batch_is_counted_once_on_every_path(
     doors: Doors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await doors.ask_for_keys()
@@ -195,7 +198,7 @@ async def test_a_repeated_batch_is_counted_once_on_every_way(
 async def test_an_accepted_job_is_never_said_to_be_refused(
     doors: Doors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not if it has ended before its answer was made, and the history cannot be read."""
+    """Here the job has ended before its response is built, and the history is unreadable."""
 
     async def unreadable(*asked: object) -> None:
         raise HistoryError("the disk fails")

@@ -1,4 +1,4 @@
-"""Fast connections: nobody can tell them from the ordinary server, whatever is sent and however."""
+"""Tests that clients cannot tell a fast connection from the ordinary (aiohttp) server."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def test_small_batches_are_answered_as_by_the_ordinary_server(
 
 
 @pytest.mark.parametrize(("names", "is_fast"), [(1, True), (1_000, False)])
-async def test_of_large_batches_only_like_jobs_are_read_at_once(
+async def test_a_large_batch_takes_the_fast_path_only_if_it_is_homogeneous(
     served: Served, names: int, is_fast: bool
 ) -> None:
     jobs = [{"name": f"t{n % names}", "payload": "x" * 100} for n in range(1_000)]
@@ -97,7 +97,7 @@ async def test_a_repeated_batch_is_the_same_whoever_answers(served: Served) -> N
     )
 
 
-async def test_a_lane_goes_on_after_an_answer(served: Served) -> None:
+async def test_a_fast_connection_serves_several_requests(served: Served) -> None:
     client = await served.connect()
     for number in range(1, 4):
         client.send(post(JOB, "Content-Type: application/json"))
@@ -120,7 +120,7 @@ async def test_requests_may_come_in_pieces_and_many_at_once(served: Served) -> N
     assert served.acceptor.submitted_total == 21
 
 
-async def test_what_waits_for_the_same_entry_shares_a_command(served: Served) -> None:
+async def test_concurrent_submissions_share_a_command(served: Served) -> None:
     served.node.log.held = True
     clients = [await served.connect() for _ in range(10)]
     for client in clients:
@@ -178,7 +178,7 @@ ELSEWHERE = {
 
 
 @pytest.mark.parametrize("case", ELSEWHERE)
-async def test_whatever_is_not_plain_gets_its_ordinary_answer(served: Served, case: str) -> None:
+async def test_other_requests_are_handed_to_the_ordinary_server(served: Served, case: str) -> None:
     request, status = ELSEWHERE[case]
     client = await served.connect()
     client.send(request)
@@ -187,10 +187,10 @@ async def test_whatever_is_not_plain_gets_its_ordinary_answer(served: Served, ca
 
 
 @pytest.mark.parametrize("after", [b"", b"{", b"x" * 300_000])
-async def test_a_connection_comes_back_with_the_next_plain_submission(
+async def test_a_connection_becomes_fast_again_with_the_next_plain_submission(
     served: Served, after: bytes
 ) -> None:
-    """Clients also ask for other things. Only who was refused once is left to the other server."""
+    """Clients mix in other requests. Only a refusal by the fast path keeps them on aiohttp."""
     client = await served.connect()
     client.send(post(after) if after else GET)
     await client.answer()
@@ -202,8 +202,8 @@ async def test_a_connection_comes_back_with_the_next_plain_submission(
     assert served.acceptor.submitted_total == (0 if after == b"{" else 2)
 
 
-async def test_a_request_in_pieces_is_no_place_to_come_back(served: Served) -> None:
-    """What looks like a submission there is a part of what was sent before."""
+async def test_a_connection_does_not_become_fast_in_the_middle_of_a_request(served: Served) -> None:
+    """The bytes that look like a submission are the body of the previous request."""
     client = await served.connect()
     inner = post()
     client.send(GET + b"PUT /v1/jobs HTTP/1.1\r\nHost: here\r\n")
@@ -214,7 +214,7 @@ async def test_a_request_in_pieces_is_no_place_to_come_back(served: Served) -> N
     assert served.acceptor.submitted_total == 0
 
 
-async def test_a_lane_may_end_in_the_middle(served: Served) -> None:
+async def test_pipelined_requests_are_answered_in_order_across_a_hand_over(served: Served) -> None:
     client = await served.connect()
     client.send(post() + post(b'{"name":1}') + post() + b"GET /livez HTTP/1.1\r\nHost: h\r\n\r\n")
     answers = [await client.answer() for _ in range(4)]
@@ -222,7 +222,7 @@ async def test_a_lane_may_end_in_the_middle(served: Served) -> None:
     assert answers[1][2]["errors"][0]["pointer"] == "/name"
 
 
-async def test_an_unknown_outcome_is_told(served: Served) -> None:
+async def test_an_unknown_outcome_gets_504(served: Served) -> None:
     served.node.log.fate = ProposalOutcome.UNKNOWN
     client = await served.connect()
     client.send(post())
@@ -231,7 +231,7 @@ async def test_an_unknown_outcome_is_told(served: Served) -> None:
     assert headers["Content-Type"] == "application/problem+json" and headers["Retry-After"] == "1"
 
 
-async def test_a_node_that_leads_no_more_lets_the_ordinary_server_look(served: Served) -> None:
+async def test_a_former_leader_hands_the_request_to_the_ordinary_server(served: Served) -> None:
     served.node.log.fate = ProposalOutcome.REFUSED
     client = await served.connect()
     client.send(post())
@@ -242,7 +242,7 @@ async def test_a_node_that_leads_no_more_lets_the_ordinary_server_look(served: S
 
 
 @pytest.mark.usefixtures("no_pauses")
-async def test_a_connection_that_says_nothing_is_closed_and_one_at_work_is_not(
+async def test_idle_and_stalled_connections_are_closed_but_busy_ones_are_not(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fast_connection, "CHECK_INTERVAL_S", 0.01)
@@ -260,7 +260,7 @@ async def test_a_connection_that_says_nothing_is_closed_and_one_at_work_is_not(
     await busy.ended()
 
 
-async def test_what_is_under_way_is_answered_when_the_port_closes(served: Served) -> None:
+async def test_requests_in_flight_are_answered_when_the_port_closes(served: Served) -> None:
     served.node.log.held = True
     busy, idle = await served.connect(), await served.connect()
     busy.send(post())
@@ -316,12 +316,12 @@ BATCH_HOST = b"POST /v1/jobs/batch HTTP/1.1\r\nHost: h\r\n"
         (b"POST /v1/jobs HTTP/1.0\r\nHost: h\r\nContent-Length: 7", None),
     ],
 )
-def test_only_heads_without_any_doubt_are_plain(head: bytes, length: int | None) -> None:
+def test_only_unambiguous_request_heads_take_the_fast_path(head: bytes, length: int | None) -> None:
     plain = parse_submission_head(head)
     assert (plain.length if plain else None) == length
 
 
-def test_a_plain_head_says_which_key_it_shows() -> None:
+def test_the_fast_parser_extracts_a_bearer_token() -> None:
     head = HOST + b"Content-Length: 7\r\nAuthorization: "
     plain = parse_submission_head(head + b"Bearer qrt_1f_2e")
     assert plain is not None and (plain.length, plain.credential) == (7, "qrt_1f_2e")

@@ -1,4 +1,4 @@
-"""Any node answers any request: a follower passes it on to the leader, or says why it cannot."""
+"""Tests that a follower forwards requests to the leader, or reports why it cannot."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -19,7 +19,7 @@ T = {"name": "t"}
 
 @asynccontextmanager
 async def leader_that(handler):
-    """A leader that is no Quorate node at all, and does with requests what `handler` does."""
+    """Yields the URL of a fake leader that passes every request to `handler`."""
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", handler)
     async with TestServer(app) as server:
@@ -73,14 +73,14 @@ async def test_a_follower_answers_for_itself_where_it_can(pair):
     assert (await follower("GET", "/v1/workers?consistency=stale")).json["items"] == []
 
 
-async def test_what_is_no_websocket_is_not_passed_on_as_one(pair):
+async def test_a_request_without_an_upgrade_is_not_relayed_as_a_websocket(pair):
     leader, follower = pair
     for asked in (leader, follower):
         answer = await asked("GET", "/v1/workers/stream", **{"X-Quorate-Relay": "1"})
         assert (answer.status, answer.code) == (426, "upgrade_required")
 
 
-async def test_headers_pass_and_the_way_is_noted(api, node):
+async def test_headers_are_forwarded_and_the_forwarding_node_is_named(api, node):
     seen = {}
 
     async def leader(request):
@@ -125,9 +125,9 @@ async def test_a_request_waits_for_the_end_of_an_election(api, node):
     assert (await request).status == 201
 
 
-async def test_leadership_that_moves_during_a_request_moves_the_request(pair):
+async def test_a_request_is_forwarded_if_leadership_moves_while_it_runs(pair):
     leader, follower = pair
-    old = leader.node  # the one that is asked, and leads until the proposal is refused
+    old = leader.node  # gets the request, and loses leadership just before it proposes
     follower.node.lead()
 
     def refuse(group):
@@ -179,13 +179,13 @@ async def test_an_answer_that_got_lost_is_an_unknown_outcome(api, node, monkeypa
         asked.clear()
         answer = await api("GET", "/v1/jobs/1")
         assert (answer.status, answer.code) == (503, "no_quorum")
-        assert len(asked) >= 2  # reading again does no harm
+        assert len(asked) >= 2  # reads are safe to retry
 
 
 @pytest.mark.parametrize(("method", "path"), [("DELETE", "/v1/schedules/x"), ("POST", "/v1/jobs")])
 async def test_nothing_is_sent_twice_when_a_kept_connection_breaks(api, node, method, path):
-    """aiohttp repeats DELETE by itself: found by killing leaders, two of whose clients were told
-    that somebody else had deleted a schedule."""
+    """aiohttp retries DELETE by itself. In a test that killed leaders, the retry told two clients
+    that somebody else had deleted their schedule."""
     asked = []
 
     async def vanishing(request):
@@ -218,7 +218,7 @@ async def test_a_silent_leader_is_not_waited_for_when_another_leads(pair):
         writing = asyncio.create_task(follower("POST", "/v1/jobs", T))
         assert {await asked.get(), await asked.get()} == {"GET", "POST"}
         follower.node.follow("a", leader.url)
-        assert (await reading).status == 200  # asked again, of the new leader
+        assert (await reading).status == 200  # retried on the new leader
         answer = await writing
         silence.set()
     assert (answer.status, answer.code) == (504, "outcome_unknown")
@@ -311,7 +311,7 @@ async def test_a_leader_that_is_back_in_time_is_waited_for(api, node, monkeypatc
         node.follow("a", url)
         request = asyncio.create_task(api("POST", "/v1/jobs", T))
         await until(lambda: forwarding_of(node)._in_flight)
-        node.follow(None)  # its connection broke; it still leads
+        node.follow(None)  # the connection broke, but node a still leads
         node.follow("a", url)
         asyncio.get_running_loop().call_later(0.06, struck.set)
         await struck.wait()
@@ -320,7 +320,7 @@ async def test_a_leader_that_is_back_in_time_is_waited_for(api, node, monkeypatc
 
 
 async def test_an_earlier_change_of_leader_ends_no_later_request(api, node, monkeypatch):
-    """Several transfers in a row: each request has the grace of its own leader's end."""
+    """After several transfers, each request times out from when its own leader was replaced."""
     monkeypatch.setattr(forwarding, "SUPERSEDED_SECONDS", 0.02)
     monkeypatch.setattr(forwarding, "LEADERLESS_SECONDS", 30)
     go_on = asyncio.Event()
@@ -348,7 +348,7 @@ def forwarding_of(node):
     return middleware.__self__
 
 
-async def test_a_leader_that_takes_no_body_is_given_up(tmp_path, monkeypatch):
+async def test_a_leader_that_does_not_read_the_body_times_out(tmp_path, monkeypatch):
     for row in TABLE:
         monkeypatch.setitem(row.__dict__, "forward_timeout_s", 0.2)
 

@@ -1,4 +1,4 @@
-"""A request with an idempotency key happens once, however often it is sent."""
+"""Tests that a request with an idempotency key takes effect once, however often it is sent."""
 
 import msgspec
 import pytest
@@ -18,7 +18,7 @@ async def test_a_repeated_submission_gets_the_first_answer(api, node):
     assert len(node.raft.state.tables.jobs) == 1
 
 
-async def test_a_repetition_says_as_the_first_time_whether_the_job_is_new(api):
+async def test_a_replay_has_the_same_status_as_the_first_response(api):
     for name, status in (("made", 201), ("found", 200)):
         body = {**T, "unique_key": "u"}
         first = await api("POST", "/v1/jobs", body, Idempotency_Key=name)
@@ -49,7 +49,7 @@ async def test_a_repeated_batch_gets_the_same_ids(api, node):
     assert (minimal.json["first"], minimal.json["last"]) == ("1", "2")
 
 
-async def test_a_repetition_counts_although_its_moment_has_passed(api, node):
+async def test_a_request_is_replayed_although_its_run_at_has_passed(api, node):
     body = {**T, "run_at": "2026-11-18T11:06:50Z"}
     first = await api("POST", "/v1/jobs", body, Idempotency_Key="k1")
     batch = await api("POST", "/v1/jobs/batch", [body, T, body], Idempotency_Key="k2")
@@ -65,7 +65,7 @@ async def test_a_repetition_counts_although_its_moment_has_passed(api, node):
     assert (fresh.status, fresh.code, fresh.pointer) == (422, "validation", "/run_at")
 
 
-async def test_a_repetition_counts_although_the_queue_is_full(tmp_path):
+async def test_a_request_is_replayed_although_the_queue_is_full(tmp_path):
     async with serving(tmp_path, queue_jobs_max=1) as api:
         first = await api("POST", "/v1/jobs", T, Idempotency_Key="k1")
         again = await api("POST", "/v1/jobs", T, Idempotency_Key="k1")
@@ -118,7 +118,7 @@ async def test_a_schedule_with_a_key_is_made_once(api, path):
     assert (other.status, other.code) == (422, "idempotency_mismatch")
 
 
-async def test_the_body_counts_byte_by_byte(api):
+async def test_a_repeated_body_must_match_byte_for_byte(api):
     first = await api("POST", "/v1/jobs", msgspec.json.encode(T), Idempotency_Key="k1")
     assert first.status == 201
     spaced = await api("POST", "/v1/jobs", b'{"name": "t"}', Idempotency_Key="k1")
@@ -138,7 +138,7 @@ async def test_a_schedule_is_made_once_also_when_its_moment_has_passed(api, node
     assert again.headers["Idempotency-Replayed"] == late.headers["Idempotency-Replayed"] == "true"
 
 
-async def test_a_schedule_of_another_request_is_not_taken_for_ones_own(api):
+async def test_an_existing_schedule_of_another_request_is_a_conflict(api):
     body = {"name": "t", "id": "x", "every_seconds": 60}
     await api("POST", "/v1/schedules", body)
     assert (await api("POST", "/v1/schedules", body)).code == "conflict"

@@ -1,6 +1,7 @@
-"""Every route and every frame has its largest and oddest requests: a new one joins them.
+"""Tests that large requests do not block the event loop, and that every route and frame has some.
 
-`python -m bench.loop` sends them to a node and measures how long each holds its loop."""
+`python -m bench.loop` sends these requests to a node and measures how long each blocks its loop.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ def test_every_route_and_every_frame_has_its_extremes() -> None:
     assert all(any(asks(row, SIZE, SIZE)) for row in ROWS)
 
 
-# What held the loop for long when it was done in one go: the row, and what is extreme about it.
+# Requests that block the loop unless they are split into steps: the route and the case's name.
 OFFENDERS = [
     ("POST /v1/jobs/batch", "like jobs"),
     ("POST /v1/queues/{name}/purge", "a full queue"),
@@ -50,12 +51,12 @@ OFFENDERS = [
     ("POST /v1/schedules", "a thousand times, twenty times over"),
     ("POST /v1/workflows", "a thousand steps"),
 ]
-FRAMES_THAT_HELD = ("register", "credit")  # that one when tens of thousands of jobs are ready
-CALLS_MAX = 60_000  # of functions in one turn of the loop
+FRAMES_THAT_HELD = ("register", "credit")  # credit: with tens of thousands of ready jobs
+CALLS_MAX = 60_000  # function calls in one iteration of the event loop
 
 
 class Turns:
-    """Counts calls of functions, in Python and in C, between two turns of this thread's loop."""
+    """Records the most Python and C function calls that one event loop callback makes."""
 
     def __init__(self) -> None:
         self._calls = 0
@@ -87,7 +88,7 @@ class Turns:
             asyncio.Handle._run = run  # type: ignore[method-assign]
 
 
-# What went through all of a table in one go.
+# Requests that scan a whole table, and must do so in steps.
 CROWDED = (
     "/v1/jobs?limit=1&tag=nobody", "/v1/jobs/count?tag=nobody",
     "/v1/dlq?limit=1&tag=nobody", "/v1/queues?limit=1",
@@ -96,7 +97,7 @@ CROWDED = (
 )  # fmt: skip
 
 
-async def test_no_request_goes_through_thousands_in_one_turn(
+async def test_table_scans_do_not_block_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slices, "SLICE_MS", 0)  # every step ends a slice
@@ -117,7 +118,7 @@ async def test_no_request_goes_through_thousands_in_one_turn(
     assert max(found.values()) <= 3_500, found
 
 
-async def test_no_request_does_everything_in_one_turn(
+async def test_extreme_requests_do_not_block_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(applier, "SLICE_S", -1.0)  # every step of an entry ends a slice

@@ -1,4 +1,4 @@
-"""Lists and bulk operations see live jobs, dead letters and history as one."""
+"""Tests that lists and bulk operations combine live jobs, dead letters and the history."""
 
 import pytest
 
@@ -11,13 +11,13 @@ from cluster.machine.undo.log import BeginUndo
 
 @pytest.fixture(params=["few", "many"])
 def amount(request, monkeypatch):
-    """Among a million jobs they are looked for in steps."""
+    """With "many", forces the stepwise search that is used when there are very many jobs."""
     if request.param == "many":
         monkeypatch.setattr(views, "job_ids", lambda *asked, **more: None)
 
 
 async def finish(api, count, **fields):
-    """That many jobs, submitted and completed."""
+    """Submits and completes `count` jobs, and returns their ids."""
     worker = await api.worker(slots=count)
     ids = [int(await api.submit(**fields)) for _ in range(count)]
     taken = []
@@ -30,7 +30,7 @@ async def finish(api, count, **fields):
 
 
 async def ids_of(api, query, limit=2):
-    """All pages."""
+    """Returns the job ids from all pages of a query."""
     found, cursor = [], ""
     while True:
         page = await api.get(f"/v1/jobs?limit={limit}&{query}&cursor={cursor}")
@@ -58,7 +58,7 @@ async def test_pages_join_live_dead_and_finished_jobs_newest_first(api, node):
 
 
 async def test_a_page_ends_where_its_answer_would_get_too_large(api, node, monkeypatch):
-    """With `next_cursor` for the rest; a job that is too large by itself is a page of its own."""
+    """`next_cursor` leads to the rest. A job that exceeds the limit alone gets its own page."""
     monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 1_000)
     sizes = [10, 400, 400, 400, 3_000, 10]
     everything = [int(await api.submit(payload="x" * size)) for size in sizes]
@@ -74,7 +74,7 @@ async def test_a_page_ends_where_its_answer_would_get_too_large(api, node, monke
     assert [int(job["job_id"]) for job in second["items"]] == [dead[1]]
 
 
-async def test_pages_of_workers_and_schedules_end_there_too(api, monkeypatch):
+async def test_pages_of_workers_and_schedules_are_limited_in_size_too(api, monkeypatch):
     monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 6_000)
     for n, tasks in enumerate((1, 600, 600, 1, 1)):
         offer = {"name": str(n), "tasks": [f"task-{i}" for i in range(tasks)]}
@@ -217,7 +217,7 @@ async def test_the_dead_letters_to_touch_must_be_named(api, action):
         assert (answer.status, answer.code, answer.pointer) == (422, "validation", "/ids")
 
 
-async def test_stats_count_what_there_is(api, node):
+async def test_stats_count_jobs_workers_and_slots(api, node):
     await finish(api, 2)
     await api.bury()
     await api.submit(queue="a")
@@ -237,7 +237,7 @@ async def test_stats_count_what_there_is(api, node):
     assert (queue["retrying"], queue["running"]) == (1, 0)
 
 
-async def test_stats_of_many_queues_are_those_of_few(api, monkeypatch):
+async def test_stats_are_the_same_on_the_path_for_many_queues(api, monkeypatch):
     for queue in ("a", "b", "b"):
         await api.submit(queue=queue)
     few = await api.get("/v1/stats")
@@ -246,7 +246,7 @@ async def test_stats_of_many_queues_are_those_of_few(api, monkeypatch):
     assert (few["queue_length"], few["queues"]["b"]["ready"]) == (3, 2)
 
 
-async def test_what_ends_in_the_middle_does_not_say_that_nothing_was_done(api, monkeypatch):
+async def test_a_partly_applied_bulk_request_is_an_unknown_outcome(api, monkeypatch):
     monkeypatch.setattr(write_route_helpers, "PART_JOBS", 1)
     ids = [await api.submit(), await api.submit()]
     propose, asked = api.node.proposer.propose, []

@@ -1,6 +1,6 @@
-"""A name in an address that is longer than any may be: each route says so, or knows no such thing.
+"""Tests that an overlong or invalid name in a URL causes no server error on any route.
 
-The route table is the list of cases, so that a new route is held to it, too.
+The cases come from the route table, so new routes are covered automatically.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ NUMBERS = {"job_id": "1", "worker_id": "w1", "workflow_id": "1", "backfill_id": 
 
 
 @pytest.mark.parametrize("text", ["x" * 129, "x" * 201, "ü" * 201, "%00"])
-async def test_a_name_that_cannot_be_is_no_bug(api: Api, text: str) -> None:
+async def test_an_invalid_name_causes_no_server_error(api: Api, text: str) -> None:
     answers = {}
     for row in TABLE:
         if any(f"{{{name}}}" in row.path for name in NAMES) and not row.upgrade:

@@ -1,4 +1,4 @@
-"""A node that lacks history denies no job that others know: it asks them, or says so."""
+"""Tests that a node with gaps in its history asks its peers before it calls a job unknown."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ JOB = {"name": "t", "payload": 1}
 
 @pytest.fixture
 async def heir(pair: tuple[Api, Api]) -> tuple[Api, Api]:
-    """`(old, new)`: job 1 ended on the old node; the new one leads and still lacks the history."""
+    """Returns `(old, new)`. Jobs 1 and 2 ended on `old`. `new` leads but lacks the history."""
     old, new = pair
     assert (await old("POST", "/v1/jobs", JOB, Idempotency_Key="k1")).status == 201
     assert (await old("POST", "/v1/jobs/1/cancel")).status == 200
@@ -24,7 +24,7 @@ async def heir(pair: tuple[Api, Api]) -> tuple[Api, Api]:
 
 
 def falls_silent(api: Api) -> None:
-    """Its only peer."""
+    """Disconnects the node's only peer."""
     api.node.log.others = [replace(api.node.log.others[0], connected=False)]
 
 
@@ -32,7 +32,7 @@ LEVELS = ("leader", "linearizable")
 
 
 @pytest.mark.parametrize("level", LEVELS)
-async def test_the_status_of_many_is_asked_of_the_others(heir: tuple[Api, Api], level: str) -> None:
+async def test_bulk_status_asks_peers_for_missing_jobs(heir: tuple[Api, Api], level: str) -> None:
     _, new = heir
     body = {"ids": ["2", "1", "77", "02", "x"]}
     answer = await new("POST", f"/v1/jobs/status?consistency={level}", body)
@@ -52,7 +52,7 @@ async def test_a_stale_read_asks_nobody(heir: tuple[Api, Api]) -> None:
     assert answer.json["items"][0]["code"] == "unknown_job"
 
 
-async def test_while_a_member_that_may_have_it_is_silent_no_job_is_denied(
+async def test_a_job_is_not_called_unknown_while_a_peer_that_may_have_it_is_down(
     heir: tuple[Api, Api],
 ) -> None:
     _, new = heir
@@ -68,7 +68,7 @@ async def test_while_a_member_that_may_have_it_is_silent_no_job_is_denied(
     assert (answer.status, answer.code) == (504, "outcome_unknown")
 
 
-async def test_a_silent_member_that_lacked_the_same_keeps_nothing_open(
+async def test_an_unreachable_peer_with_the_same_gap_does_not_prevent_a_404(
     heir: tuple[Api, Api], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, new = heir
@@ -86,7 +86,7 @@ async def test_a_repeated_submission_gets_its_first_answer(heir: tuple[Api, Api]
     assert answer.json == await old.get("/v1/jobs/1")
 
 
-async def test_a_clone_of_what_is_not_here_yet_is_put_off(heir: tuple[Api, Api]) -> None:
+async def test_cloning_a_job_that_is_not_fetched_yet_gets_503(heir: tuple[Api, Api]) -> None:
     _, new = heir
     answer = await new("POST", "/v1/jobs/2/clone")
     assert (answer.status, answer.code) == (503, "history_unavailable")
@@ -94,7 +94,7 @@ async def test_a_clone_of_what_is_not_here_yet_is_put_off(heir: tuple[Api, Api])
     assert (await new("POST", "/v1/jobs/77/clone")).status == 404
 
 
-async def test_cancelling_and_retrying_what_has_ended_is_told_from_the_state(
+async def test_cancel_and_retry_of_a_finished_job_need_no_history(
     heir: tuple[Api, Api],
 ) -> None:
     _, new = heir

@@ -1,4 +1,4 @@
-"""MessagePack becomes JSON piece by piece, and the same text as in one piece."""
+"""Tests that converting MessagePack to JSON in steps gives the same text as in one call."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ LARGE = msgspec.msgpack.encode({"ids": ["x" * 50] * 1_000, "all": True})
         (b"\xdd\xff\xff\xff\xff" + b"\xc0" * 50_000, "invalid_json"),
     ],
 )
-def test_what_is_no_document_is_refused(raw: bytes, code: str) -> None:
+def test_malformed_messagepack_is_refused(raw: bytes, code: str) -> None:
     with pytest.raises(ProblemError) as refused:
         run_to_end(to_json(raw))
     assert refused.value.code == code
 
 
 def test_no_step_makes_many_objects() -> None:
-    """8 MiB of nothing were half a second for everybody."""
+    """Converting 8 MiB of nil values in one step would block the event loop for half a second."""
     raw = b"\xdd" + (200_000).to_bytes(4, "big") + b"\xc0" * 200_000
     assert sum(1 for _ in to_json(raw)) >= 200_000 // msgpack_to_json.CHUNK_BYTES

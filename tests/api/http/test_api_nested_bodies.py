@@ -1,4 +1,4 @@
-"""How deeply the body of a request may be nested."""
+"""Tests the limit on how deeply a request body may be nested."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import pytest
 from api_fakes import Api
 
 
-@pytest.mark.parametrize("levels", [850, 100_000])  # releases of Python differ in what they take
-async def test_what_is_nested_too_deeply_is_refused_everywhere(api: Api, levels: int) -> None:
+@pytest.mark.parametrize("levels", [850, 100_000])  # Python versions differ in their limits
+async def test_a_body_that_is_nested_too_deeply_is_refused(api: Api, levels: int) -> None:
     await api.bury(payload={"a": 1})
     arrays, objects = b"[" * levels, b'{"a":' * levels
     for path, body in (

@@ -1,4 +1,4 @@
-"""One job per call on a fast connection: plans and waits answer as the ordinary server does."""
+"""Tests that cached plans and waits on a fast connection behave like the ordinary server."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ JOBS = [
 async def test_a_planned_job_is_the_job_that_the_ordinary_server_creates(served: Served) -> None:
     for job in JOBS:
         found = []
-        for more in ((ORDINARY,), (), ()):  # The last one finds the plan of the one before.
+        for more in ((ORDINARY,), (), ()):  # The last request uses the cached plan.
             client = await served.connect()
             await submit(client, b'{"name":"t"}')
             status, answer = await submit(client, job, *more)
@@ -213,7 +213,7 @@ async def test_a_wait_ends_with_its_client_and_with_the_node(served: Served) -> 
 
 
 def key_lives_s(served: Served) -> list[float]:
-    """For how long each idempotency key is remembered from now on."""
+    """Returns the remaining lifetime in seconds of each idempotency key."""
     state = served.node.raft.state
     return [(each.expires_ms - state.now_ms) / 1000 for each in state.tables.requests.values()]
 

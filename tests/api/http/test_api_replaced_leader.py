@@ -1,6 +1,6 @@
-"""A leader that was replaced and has not noticed: nothing that it knows alone gets out.
+"""Tests that a replaced leader that has not noticed yet never answers from its stale state.
 
-The route table is the list of cases, so that a new route is held to it, too.
+The cases come from the route table, so new routes are covered automatically.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def by_leader() -> list[Endpoint]:
 
 
 def address(row: Endpoint) -> str:
-    """With names that only the new leader knows, if anybody."""
+    """Returns the route's path, filled with names that the old leader does not know."""
     parts = {"job_id": "1", "worker_id": "w1", "schedule_id": "x", "name": "c"}
     parts |= {"backfill_id": "1", "member_id": MEMBER, "key_id": "k", "workflow_id": "1"}
     parts |= {"undo_id": "1", "incident_id": "1"}
@@ -45,7 +45,7 @@ def address(row: Endpoint) -> str:
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Api, Api]]:
-    """`(old, new)`: both lead, each by its own log, until one is told that it was `replaced`."""
+    """Yields `(old, new)`. Each node leads its own log until the test calls `replace`."""
     key = {"encryption_key": f"{'5e' * 32} c={'5e' * 32}"}
     async with serving(tmp_path / "old", **key) as old, serving(tmp_path / "new", **key) as new:
         old.node.rename("old", old.url)
@@ -55,7 +55,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Api, Api]]:
 
 
 def replace(old: Api, new: Api) -> None:
-    """From now on the old one believes in itself until it asks the others."""
+    """Makes `old` believe that it leads until it next proposes or confirms a read."""
     raft = old.node.raft
     honest = raft.read_index
 
@@ -93,7 +93,7 @@ async def test_no_route_answers_for_a_leader_that_was_replaced(
 
 
 async def test_no_route_answers_without_a_majority(nodes: tuple[Api, Api]) -> None:
-    """One leader stands for all routes, as nothing that it is told gets into its state."""
+    """One leader serves for all routes, because no request changes its state."""
     old, new = nodes
     replace(old, new)
     old.node.log.read_failure = ReadFailure.NO_QUORUM
@@ -151,7 +151,7 @@ async def test_a_replaced_leader_has_the_new_one_answer(
         assert [item["id"] for item in answer.json["items"]] == [job_id]
 
 
-async def test_what_goes_through_the_log_asks_nobody(nodes: tuple[Api, Api]) -> None:
+async def test_writes_through_the_log_need_no_read_index(nodes: tuple[Api, Api]) -> None:
     api, _ = nodes
     for method, path, body, status in (
         ("POST", "/v1/jobs", {"name": "t"}, 201),
@@ -172,10 +172,10 @@ async def test_what_goes_through_the_log_asks_nobody(nodes: tuple[Api, Api]) -> 
     assert api.node.log.read_indexes == 1
 
 
-async def test_a_change_that_is_half_done_is_not_begun_anew_by_the_next_leader(
+async def test_a_half_applied_change_is_not_forwarded_to_the_next_leader(
     nodes: tuple[Api, Api],
 ) -> None:
-    """It would find the version that the first half made, and refuse the whole."""
+    """The next leader would see the version from the first half, and refuse the request."""
     old, new = nodes
     for api in nodes:
         assert (await api("PUT", SCHEDULE, {**A, "paused": True})).status == 201

@@ -1,4 +1,4 @@
-"""Bodies as Windows, editors and curl send them: taken as they were meant, or refused whole."""
+"""Tests that bodies from Windows, editors and curl are read as intended or refused entirely."""
 
 import json
 
@@ -7,7 +7,7 @@ import pytest
 JOBS = [{"name": "t", "payload": f"Müller {n}"} for n in range(3)]
 LINES = "\n".join(json.dumps(job, ensure_ascii=False) for job in JOBS)
 NDJSON = "application/x-ndjson"
-CURL = "application/x-www-form-urlencoded"  # what --data-binary says when nobody says more
+CURL = "application/x-www-form-urlencoded"  # the default of curl --data-binary
 OVER_LINES = "[\n  " + ",\n  ".join(json.dumps(job, ensure_ascii=False) for job in JOBS) + "\n]\n"
 PRETTY = "\n".join(json.dumps(job, ensure_ascii=False, indent=2) for job in JOBS)
 
@@ -32,7 +32,7 @@ async def test_a_lone_body_may_have_a_byte_order_mark(api, node, encoding):
 
 
 @pytest.mark.parametrize("media", [CURL, "text/plain", "application/json"])
-async def test_lines_are_known_without_their_type(api, node, media):
+async def test_ndjson_is_recognised_without_its_content_type(api, node, media):
     answer = await api("POST", "/v1/jobs/batch", LINES.encode(), type=media)
     assert (answer.status, answer.json["ids"]) == (201, ["1", "2", "3"])
     one = await api("POST", "/v1/jobs/batch", b'{"command": "true"}\n', type=media)
@@ -43,8 +43,8 @@ async def test_lines_are_known_without_their_type(api, node, media):
 
 
 @pytest.mark.parametrize("media", [CURL, "application/json", NDJSON])
-async def test_a_mistake_in_the_first_line_makes_no_other_document(api, node, media):
-    """It would be told that jobs have no field `name`."""
+async def test_an_error_in_the_first_line_does_not_hide_ndjson(api, node, media):
+    """Otherwise the error would claim that there is no field `name`."""
     for text in (LINES.replace("\n", "\r"), PRETTY):
         answer = await api("POST", "/v1/jobs/batch", text.encode(), type=media)
         assert (answer.status, answer.json["errors"]) == (201, [])
@@ -68,15 +68,15 @@ async def test_a_mistake_in_the_first_line_makes_no_other_document(api, node, me
         "\x1e" + LINES.replace("\n", "\n\x1e") + '\n{"name": "t"}',
     ],
 )
-async def test_another_document_is_no_file_of_lines(api, node, text):
-    """Of which a line may be a whole job by chance: it would be the only one that is stored."""
+async def test_other_formats_are_not_read_as_ndjson(api, node, text):
+    """One of their lines may happen to be a valid job, and only that job would be stored."""
     answer = await api("POST", "/v1/jobs/batch", text.encode(), type=NDJSON)
     assert (answer.status, answer.code) == (400, "invalid_json")
     assert "write one job per line" in answer.json["detail"]
     assert node.writes == 0
 
 
-async def test_a_declared_character_set_counts_where_it_must(api, node):
+async def test_a_declared_charset_is_used_only_if_the_body_is_not_utf_8(api, node):
     body = json.dumps(JOBS[0], ensure_ascii=False)
     latin = 'application/json; charset="ISO-8859-1"'
     for encoding in ("latin-1", "utf-8"):
@@ -88,7 +88,7 @@ async def test_a_declared_character_set_counts_where_it_must(api, node):
 
 
 @pytest.mark.parametrize("value", ["[", '{"a":'])
-async def test_a_payload_that_nobody_could_read_back_is_refused(api, value):
+async def test_a_payload_that_is_nested_too_deeply_is_refused(api, value):
     def nested(levels):
         inner = value * levels + "1" + ("]" if value == "[" else "}") * levels
         return b'{"name": "t", "payload": ' + inner.encode() + b"}"
@@ -103,7 +103,7 @@ async def test_a_payload_that_nobody_could_read_back_is_refused(api, value):
     assert (await api("POST", "/v1/schedules", schedule)).pointer == "/payload"
 
 
-async def test_brackets_in_texts_nest_nothing(api):
+async def test_brackets_in_strings_do_not_count_as_nesting(api):
     payload = ["[[{" * 400, '\\"[{' * 400, *[{"a": [1]}] * 600]
     assert (await api("POST", "/v1/jobs", {"name": "t", "payload": payload})).status == 201
 
@@ -127,7 +127,7 @@ async def test_a_name_does_not_end_with_a_line_break(api):
         ("after=2027-03-28T03:30:00%2B02:00%5BEurope/Berlin%5D&omitted=no", "2027-03-28T02:00"),
     ],
 )
-async def test_a_query_takes_the_spellings_of_flags(api, query, first):
+async def test_query_parameters_accept_the_same_spellings_as_cli_flags(api, query, first):
     await api("PUT", "/v1/schedules/x", {"name": "t", "schedule": "0 * * * *"})
     answer = await api.get(f"/v1/schedules/x/next?count=1&{query}")
     assert answer["next"][0]["utc"].startswith(first)
@@ -157,8 +157,8 @@ async def test_waiting_takes_a_duration(api):
 
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs/batch"])
 @pytest.mark.parametrize("text", ["name=t&payload=1", "name: t", "name,queue\nt,mail", "<html>"])
-async def test_another_format_is_shown_to_its_sender(api, path, text):
-    """Python's requests make a form of `data=`."""
+async def test_the_error_for_a_non_json_body_quotes_its_start(api, path, text):
+    """For example, the requests library sends `data=` as a form."""
     answer = await api("POST", path, text.encode(), type=CURL)
     assert (answer.status, answer.code) == (400, "invalid_json")
     assert f"not JSON, because it begins with {text[:24]!r}: send JSON" in answer.json["detail"]

@@ -1,5 +1,4 @@
-"""A GET's answer, changed and sent back whole, as other APIs take it: what to leave out is told at
-once, and without it the request is right."""
+"""Tests the errors for a GET response that is edited and sent back, and for similar mistakes."""
 
 import json
 
@@ -8,7 +7,7 @@ import pytest
 
 @pytest.mark.parametrize("method", ["PUT", "PATCH"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
-async def test_what_only_answers_have_is_named_at_once(api, method, encoding):
+async def test_all_read_only_fields_are_named_in_one_error(api, method, encoding):
     await api("PUT", "/v1/schedules/x", {"name": "t", "schedule": "0 9 * * *", "priority": 3})
     read = (await api("GET", "/v1/schedules/x")).json | {"schedule": "0 8 * * *"}
     refused = await api(method, "/v1/schedules/x", json.dumps(read).encode(encoding))
@@ -37,13 +36,13 @@ async def test_a_misspelt_field_is_still_named(api):
 
 
 @pytest.mark.parametrize("path", ["/v1/jobs/", "/v1//jobs", "/v1/schedules/x/"])
-async def test_slashes_too_many_are_named(api, path):
+async def test_extra_slashes_in_a_path_get_a_hint(api, path):
     answer = await api("POST", path, {"name": "t"})
     assert (answer.status, answer.code) == (404, "not_found")
     assert "leave out slashes at its end, and doubled slashes" in answer.json["detail"]
 
 
-async def test_a_text_in_place_of_an_object_is_told_its_fields(api):
+async def test_a_string_in_place_of_an_object_gets_a_list_of_the_fields(api):
     body = {"name": "t", "schedule": "@daily", "windows": ["22:00-06:00"]}
     answer = await api("POST", "/v1/schedules", body)
     assert answer.pointer == "/windows/0"

@@ -1,4 +1,4 @@
-"""Who takes an answer that is a second old shares it with others; nobody else does."""
+"""Tests the response cache, which serves only requests that send `Cache-Control: max-age`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OLD = {"Cache-Control": "max-age=1"}
 
 
 class Asked:
-    """Counts what had to be answered anew."""
+    """A handler behind a `ResponseCache` that counts how often it is called."""
 
     def __init__(self, status: int = 200) -> None:
         self.shared = ResponseCache()
@@ -36,21 +36,21 @@ class Asked:
         return answer.text
 
 
-async def test_twenty_pages_cost_what_one_costs() -> None:
+async def test_concurrent_requests_share_one_response() -> None:
     ask = Asked()
     assert set(await asyncio.gather(*(ask(**OLD) for _ in range(20)))) == {"1"}
     assert await ask("/b", **OLD) == "2"
     assert ask.count == 2
 
 
-async def test_who_does_not_say_so_gets_a_new_answer() -> None:
+async def test_a_request_without_max_age_gets_a_fresh_response() -> None:
     ask = Asked()
     for headers in (OLD, {}, {"Cache-Control": "no-cache"}, {"Cache-Control": "max-age=0"}):
         await ask(**headers)
     assert ask.count == 4
 
 
-async def test_answers_are_not_for_others() -> None:
+async def test_responses_are_not_shared_between_keys() -> None:
     ask = Asked()
     await ask(**OLD)
     token = PRINCIPAL.set(ANYBODY._replace(id="k2"))

@@ -1,4 +1,4 @@
-"""Clients that ask for long lists and read them slowly or never: each costs a page, for a while."""
+"""Tests that a client that reads slowly or never holds at most one page, for a limited time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LISTS = [
 
 
 async def fill(served: Served) -> None:
-    """Ten times as much as a page of everything that has a size."""
+    """Creates about ten pages each of jobs, workers and schedules."""
     client = await served.connect()
     times = [f"2030-01-01T00:{n // 60:02}:{n % 60:02}Z" for n in range(900)]
     for n in range(50):
@@ -69,7 +69,7 @@ async def test_slow_readers_of_any_list_cost_a_page_each(
             writer.close()
 
 
-async def test_who_reads_nothing_is_not_waited_for_without_end(
+async def test_a_client_that_reads_nothing_is_disconnected(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_timeouts, "UNREAD_S", 3_600)
@@ -78,7 +78,7 @@ async def test_who_reads_nothing_is_not_waited_for_without_end(
     await until(lambda: served.server.connections)
     (there,) = served.server.connections
     assert isinstance(there, connection_timeouts.Connection) and there.transport is not None
-    there.transport.write(b"x" * (32 << 20))  # more than any socket takes
+    there.transport.write(b"x" * (32 << 20))  # more than any socket buffers
     assert there._unread_timer is not None
     there._check_unread()
     there._unread_bytes += 1  # some was read

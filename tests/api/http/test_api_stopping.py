@@ -1,4 +1,4 @@
-"""A node that stops answers what has reached it, also what another node has to do by then."""
+"""Tests that a stopping node still answers its requests, if necessary by forwarding them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def test_submissions_go_to_the_next_leader_when_a_node_stops(
     await until(lambda: node.log.pending)
     stopping = asyncio.create_task(serving.stop())
     await idle.ended()
-    for _ in range(100):  # as far as it comes
+    for _ in range(100):  # let the shutdown proceed until it blocks
         await asyncio.sleep(0)
     node.follow("next", f"http://127.0.0.1:{served.acceptor.port}")
     node.log.fate = ProposalOutcome.REFUSED

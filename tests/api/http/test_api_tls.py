@@ -1,4 +1,4 @@
-"""https: what the node shows is read again when it changes, and plain submissions stay fast."""
+"""Tests HTTPS: a changed certificate is reloaded, and fast connections work over TLS."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def write(folder: Path, authority: Pair, name: str = "n") -> tuple[Path, Path]:
 def write_with(
     authority: Pair, own: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey, cert: Path, key: Path
 ) -> int:
-    """A certificate for another kind of key than ours, and its number."""
+    """Writes a certificate for the private key `own`, and returns its serial number."""
     like = issue(authority, ["127.0.0.1:7001"], ["localhost"], timedelta(days=30)).certificate
     made = x509.CertificateBuilder(
         like.issuer, like.subject, own.public_key(), x509.random_serial_number(),
@@ -62,7 +62,7 @@ async def test_the_api_speaks_https_and_takes_a_new_certificate(
     trusted = ssl.create_default_context(cafile=str(ca))
 
     async def ask() -> tuple[bytes, int]:
-        """The answer's first line, and the number of the certificate."""
+        """Returns the start of the status line and the serial number of the certificate."""
         async with asyncio.timeout(60):
             reader, writer = await asyncio.open_connection(
                 "127.0.0.1", served.acceptor.port, ssl=trusted
@@ -96,7 +96,7 @@ async def test_the_api_speaks_https_and_takes_a_new_certificate(
         assert (await ask())[1] == number, "the old one is still shown"
 
 
-def test_files_that_do_not_fit_are_named(tmp_path: Path) -> None:
+def test_mismatched_or_missing_tls_files_are_reported(tmp_path: Path) -> None:
     authority = make_authority(YEAR)
     cert, key = write(tmp_path, authority)
     _, other = write(tmp_path, authority, "other")

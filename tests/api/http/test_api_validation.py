@@ -1,4 +1,4 @@
-"""Whatever is wrong with a request is named, with a JSON pointer to the place."""
+"""Tests that errors in a request are explained, with a JSON pointer to the wrong field."""
 
 import asyncio
 import gzip
@@ -128,8 +128,8 @@ async def test_broken_json_behind_a_number_with_a_point_is_a_bad_request(api, pa
     assert place in answer.json["detail"]
 
 
-async def test_bodies_with_small_mistakes_are_refused_whatever_the_mistake():
-    """Each place of a body that has all kinds of values, with another character."""
+async def test_corrupted_bodies_raise_nothing_but_problem_errors():
+    """Deletes or replaces each byte of a body that has many kinds of values."""
     body = b'{"name":"t","priority":3.0,"tags":["a",1.0],"costs":{"a":1.0},"retry":{"jitter":2.0}}'
     decode, refused = BodyDecoder(JobRequest, optional=False).decode, 0
     for place, mark in itertools.product(
@@ -150,13 +150,13 @@ async def test_bodies_with_small_mistakes_are_refused_whatever_the_mistake():
         ("jobs/batch", rb'[{"name":"t"},{"name":"t","payload":"\ud800"}]', "/1/payload"),
     ],
 )
-async def test_half_an_emoji_is_pointed_at(api, path, raw, pointer):
+async def test_an_unpaired_surrogate_is_pointed_at(api, path, raw, pointer):
     answer = await api("POST", f"/v1/{path}", raw)
     assert (answer.status, answer.code, answer.pointer) == (400, "invalid_json", pointer)
     assert "unpaired surrogate" in answer.json["detail"]
 
 
-async def test_half_an_emoji_in_one_line_of_many_is_pointed_at(api):
+async def test_an_unpaired_surrogate_in_an_ndjson_line_is_pointed_at(api):
     lines = b'{"name":"t"}\n' + rb'{"name":"t","payload":"\ud800"}'
     answer = await api("POST", "/v1/jobs/batch", lines, type="application/x-ndjson")
     assert (answer.status, answer.json["errors"][0]["pointer"]) == (207, "/1/payload")
@@ -201,7 +201,7 @@ async def test_only_batches_and_results_may_be_large(tmp_path):
         assert (await api("POST", "/v1/jobs/batch", b"[]" + wide)).status == 201
 
 
-async def test_a_full_queue_says_when_to_come_back(tmp_path):
+async def test_a_full_queue_gets_429_with_retry_after(tmp_path):
     async with serving(tmp_path, queue_jobs_max=2) as api:
         await api.submit()
         await api.submit()
@@ -244,7 +244,7 @@ async def test_unknown_paths_and_methods_are_problems_too(api):
     assert (answer.status, answer.code) == (405, "method_not_allowed")
     assert "POST" in answer.json["detail"]
     assert answer.headers["Allow"] == "GET, HEAD, POST"
-    answer = await api("DELETE", "/v1/jobs/batch")  # which is no job
+    answer = await api("DELETE", "/v1/jobs/batch")  # must not match the route of one job
     assert answer.headers["Allow"] == "POST"
 
 
@@ -319,8 +319,8 @@ async def test_pages_of_other_origins_are_turned_away(api):
     assert (await api("GET", "/v1/jobs", Origin="http://evil.example")).status == 200
 
 
-async def test_a_name_that_is_not_the_nodes_is_turned_away(api):
-    """A page whose name points to this machine is of the same origin for the browser."""
+async def test_a_foreign_host_header_is_refused(api):
+    """With DNS rebinding, a foreign page has the same origin as the node for the browser."""
     evil = {"Host": "evil.example:8000", "Origin": "http://evil.example:8000"}
     for method, path in (("POST", "/v1/jobs"), ("GET", "/v1/jobs")):
         answer = await api(method, path, T, **evil)
@@ -413,14 +413,14 @@ async def test_a_whole_number_may_be_written_with_a_point(api):
 
 async def test_whole_numbers_with_a_point_may_stand_in_many_places(api):
     steps = [{"id": "a", "name": "t", "priority": 3.0}]
-    for _ in range(7):  # each level has places of its own
+    for _ in range(7):  # each nesting level has different JSON paths
         beside = {"id": "b", "name": "t", "priority": 2.0, "max_retries": 1.0, "costs": {"k": 2.0}}
         undo = {"name": "t", "priority": 4.0, "max_retries": 0.0}
         steps = [{"id": "a", "workflow": steps}, {**beside, "keys": {"k": "v"}, "undo": undo}]
     assert (await api("POST", "/v1/workflows", {"name": "w", "steps": steps})).status == 201
 
 
-def test_a_refused_name_as_long_as_a_body_is_not_kept():
+def test_huge_unknown_field_names_are_not_kept_in_memory():
     decoder = BodyDecoder(JobRequest, optional=False)
 
     def refuse(name: str) -> None:
@@ -438,7 +438,7 @@ def test_a_refused_name_as_long_as_a_body_is_not_kept():
     assert kept < 500_000
 
 
-async def test_a_query_that_is_required_is_asked_for(api):
+async def test_a_required_query_parameter_is_enforced_and_documented(api):
     refused = await api("GET", "/v1/cluster/history/piece")
     assert (refused.status, refused.code) == (422, "validation")
     document = await api.get("/openapi.json")
@@ -484,14 +484,14 @@ async def test_thousands_of_unknown_ids_let_others_run(api, path):
     assert turns > 10_000 / SLICE_STEPS
 
 
-def test_who_asks_too_early_is_told_no_name_of_a_command() -> None:
+def test_a_feature_level_error_does_not_name_the_internal_command() -> None:
     problem = problem_of(LevelTooLow("SetChannel", 6, 4))
     assert problem is not None
     assert "this request needs feature level 6, the cluster is at 4: install" in str(problem)
 
 
-def test_a_refusal_speaks_of_what_the_command_is_about():
-    """Both are refused alike: something still needs them."""
+def test_a_rejection_names_the_resource_type_of_its_command():
+    """Both commands get the same rejection, `IN_USE`."""
     assert (
         "a schedule uses this calendar"
         in refusal(Rejected.IN_USE, None, DeleteCalendar("c")).detail

@@ -1,4 +1,4 @@
-"""Files go from the disk to the socket as they lie there, between other parts of an answer."""
+"""Tests that file extents are sent unchanged, between the other parts of a response."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cluster.backup.tar_format import Extent
 def _served(
     path: Path, size: int, rest_s: Callable[[int], float] = lambda sent: 0.0
 ) -> TestClient[web.Request, web.Application]:
-    """The first bytes of the file, between two texts; an error if it lacks some."""
+    """Serves `size` bytes of the file between two strings, and fails if the file is shorter."""
 
     def parts(file: BinaryIO) -> Iterator[bytes | Extent]:
         yield b"before"
@@ -37,17 +37,17 @@ def _served(
     return TestClient(TestServer(app))
 
 
-async def test_all_of_it_arrives_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_all_parts_arrive_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extents, "SLICE_BYTES", 300_000)
     content = os.urandom(5_000_000)
     (tmp_path / "file").write_bytes(content + b"more")
     async with _served(tmp_path / "file", len(content)) as client:
-        for _ in range(2):  # the connection is as good as before
+        for _ in range(2):  # the connection can be reused
             async with client.get("/") as answer:
                 assert await answer.read() == b"before" + content + b"after"
 
 
-async def test_it_makes_way_after_each_slice(
+async def test_the_sender_can_pause_after_each_slice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(extents, "SLICE_BYTES", 400)
@@ -58,7 +58,7 @@ async def test_it_makes_way_after_each_slice(
     assert asked == [400, 400, 200]
 
 
-async def test_an_answer_that_ends_early_is_no_whole_one(tmp_path: Path) -> None:
+async def test_a_truncated_response_is_an_error_for_the_client(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"short")
     async with _served(tmp_path / "file", 1_000) as client:
         with pytest.raises(ClientPayloadError):

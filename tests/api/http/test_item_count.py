@@ -1,4 +1,4 @@
-"""Items are counted before anything is decoded, a little at a time."""
+"""Tests that the items of a JSON body are counted in steps, before the body is decoded."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def test_only_items_of_the_list_count(before: bytes) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"", b"[", b'["a', b'["a\\', b'["\\"', b"[1,2", b"7" * 99_999])
-def test_what_is_cut_off_has_an_end(raw: bytes) -> None:
+def test_counting_ends_on_truncated_input(raw: bytes) -> None:
     assert not run_to_end(has_more_items(raw, 10))
 
 
 @pytest.mark.parametrize("part", [b"x", b"\\n", b"\\\\"])
-def test_one_long_text_is_looked_at_in_parts(part: bytes) -> None:
+def test_a_long_string_is_scanned_in_steps(part: bytes) -> None:
     raw = b'["' + b"," * 10 + part * (1 << 20) + b'"]'
     steps = sum(1 for _ in has_more_items(raw, 10))
     assert steps > len(raw) // (request_body_decoding.BYTES_AT_ONCE + 32_768)
@@ -35,7 +35,7 @@ def test_one_long_text_is_looked_at_in_parts(part: bytes) -> None:
 
 FULL = b"[" + b"{}," * 50_000 + b"{}]"
 CROWDS = [
-    (b'{"name":"t","payload":%s}' % FULL, None),  # a payload may have what it likes
+    (b'{"name":"t","payload":%s}' % FULL, None),  # the items of a payload are not limited
     (b'{"name":"t","payload":{"any_of":%s}}' % FULL, None),
     (b'{"payload":%s,"any_of":[{}]}' % FULL, None),
     (b'{"name":"t","any_of":%s}' % FULL, "any_of"),
@@ -48,18 +48,18 @@ CROWDS = [
 
 
 @pytest.mark.parametrize(("raw", "name"), CROWDS, ids=range(len(CROWDS)))
-def test_a_field_that_takes_some_items_is_not_decoded_with_many(
+def test_a_field_with_too_many_items_is_found_without_decoding(
     raw: bytes, name: str | None
 ) -> None:
     assert run_to_end(field_over_limit(raw, {"any_of": 20})) == name
 
 
-def test_nobody_looks_for_items_deeper_than_a_decoder_goes() -> None:
+def test_scanning_stops_at_the_decoders_depth_limit() -> None:
     raw = b'{"a":' * 200_000 + b"," * 10
     assert sum(1 for _ in has_more_items(raw, 10)) == sum(1 for _ in field_over_limit(raw, {})) == 1
 
 
-async def test_a_crowd_is_refused_like_a_few_too_many() -> None:
+async def test_far_too_many_items_are_refused_like_a_few_too_many() -> None:
     read = BodyDecoder(ScheduleRequest, False).read
     for count, told in ((21, "length <= 20"), (50_000, "at most 20 items")):
         raw = b'{"name":"t","any_of":[' + b",".join([b"{}"] * count) + b"]}"

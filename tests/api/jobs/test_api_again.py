@@ -1,4 +1,4 @@
-"""What functions have done: for whom it is, how it is kept, and how it is done again."""
+"""Tests the recorded steps of durable functions: access, encryption and retry from a step."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def test_encrypted_steps_are_found_by_their_names(api: Api) -> None:
     assert b"plan" not in said[0]
 
 
-async def test_names_are_for_those_who_may_see_payloads(tenants: Tenants) -> None:
+async def test_step_names_need_payload_access(tenants: Tenants) -> None:
     api = tenants.api
     blind = await tenants.key("red", role="submitter", payloads=False)
     job_id = (await tenants("red", "POST", "/v1/jobs", {"name": "t", "max_retries": 0})).json["id"]

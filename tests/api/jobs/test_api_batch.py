@@ -1,4 +1,4 @@
-"""Many jobs in one request: every format, every kind of error, and only the bad ones suffer."""
+"""Tests batch submissions: every format, and that an invalid job does not affect the others."""
 
 import msgspec
 import pytest
@@ -26,7 +26,7 @@ FORMATS = {
 
 
 @pytest.mark.parametrize("form", FORMATS)
-async def test_every_format_says_the_same(api, node, form):
+async def test_every_format_creates_the_same_jobs(api, node, form):
     body, media = FORMATS[form]
     answer = await api("POST", "/v1/jobs/batch", body, type=media)
     assert (answer.status, answer.json) == (201, {"ids": ["1", "2", "3", "4", "5"], "errors": []})
@@ -155,7 +155,7 @@ async def test_commands_in_a_batch_keep_their_own_payload(api, node):
     assert payloads == [b'{"command":"a"}', b'{"command":"b"}', b"1", b'{"command":["c"]}']
 
 
-def test_like_jobs_in_a_row_share_a_group(node):
+def test_consecutive_jobs_with_equal_options_share_a_group(node):
     def requests(*fields):
         return [JobRequest(name="t", **f) for f in fields]
 
@@ -176,7 +176,7 @@ async def test_ten_thousand_jobs_fit(api, node):
     assert node.raft.state.tables.jobs[10_000].payload == b"9999"
 
 
-async def test_ten_thousand_mistakes_do_not_hold_the_node_up(api, monkeypatch):
+async def test_only_the_first_errors_of_a_batch_get_suggestions(api, monkeypatch):
     monkeypatch.setattr(batch_body, "EXPLAINED_MAX", 2)
     jobs = [{"name": "t", f"tag{n}": 1} for n in range(4)]
     errors = (await api("POST", "/v1/jobs/batch", jobs)).json["errors"]
@@ -185,7 +185,7 @@ async def test_ten_thousand_mistakes_do_not_hold_the_node_up(api, monkeypatch):
 
 @pytest.mark.parametrize("media", ["application/json", "application/x-ndjson"])
 async def test_too_many_mistakes_are_refused_unexplained(api, monkeypatch, media):
-    """A body of 8 MB holds a million, and the node hears nobody else meanwhile."""
+    """An 8 MB body can hold a million errors, and explaining them would block the node."""
     monkeypatch.setattr(batch_body, "validation_problem", None)
     mistakes = [b'{"nam":1}'] * 10_001
     body = b"\n".join(mistakes) if "nd" in media else b"[" + b",".join(mistakes) + b"]"
@@ -195,7 +195,7 @@ async def test_too_many_mistakes_are_refused_unexplained(api, monkeypatch, media
 
 @pytest.mark.parametrize("packed", [False, True])
 async def test_a_batch_of_far_too_many_jobs_is_refused_by_its_count(api, packed):
-    """Before any of them is decoded: that would hold up the loop for seconds."""
+    """The jobs are not decoded, because that would block the event loop for seconds."""
     count = 1_000_000
     kind = "application/msgpack" if packed else "application/json"
     body = b"\xdd" + count.to_bytes(4, "big") + b"\x80" * count
@@ -219,7 +219,7 @@ async def test_jobs_of_several_priorities_keep_their_places(api, node, level):
     assert [row.payload for row in rows][:6] == [b"%d" % n for n in range(6)]
 
 
-def test_only_priorities_share_a_group():
+def test_jobs_that_differ_only_in_priority_share_a_group():
     def grouped(*jobs):
         requests = [msgspec.convert({"name": "t", **job}, JobRequest) for job in jobs]
         groups = run_to_end(group_jobs(requests, 1, Settings())).groups
@@ -234,7 +234,7 @@ def test_only_priorities_share_a_group():
 
 @pytest.mark.parametrize("first", ["c0", "c|0"])
 async def test_keys_are_refused_one_by_one(api, node, first):
-    """Whatever the first job says: like ones are looked at together."""
+    """Similar jobs are validated together, so the first job must not decide for the others."""
     values = [first, " c1", "c2 ", "c 3", "c\n4", "", "c| 6", "c7"]
     jobs = [{"name": "mail", "keys": {"customer": value}} for value in values]
     jobs += [{"name": "mail"}, {"name": "mail", "keys": {"customer": "c9", "region": "\t"}}]
@@ -245,7 +245,7 @@ async def test_keys_are_refused_one_by_one(api, node, first):
     assert [key.value for job_id in sorted(keys.jobs) for key in keys.of(job_id)] == taken
 
 
-async def test_jobs_of_a_batch_keep_what_they_say_beside_keys(api, node):
+async def test_jobs_with_equal_keys_keep_their_own_costs_and_resources(api, node):
     plain = {"name": "mail", "keys": {"customer": "c1"}}
     for other in ({}, {"costs": {"customer": 7}}, {"resources": {"gpu": 1}}, {"keys": None}):
         jobs = [plain, plain | other, plain]

@@ -1,4 +1,4 @@
-"""A clone needs what its original needed, whatever has become of that."""
+"""Tests that a clone inherits the locks, keys and requirements of an original in any status."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def test_finished_jobs_keep_plain_keys(api: Api, keys: dict[str, str]) -> 
     assert (seen["status"], seen["keys"]) == ("completed", keys)
 
 
-async def test_what_was_cancelled_by_mistake_is_cloned_by_filter(
+async def test_cancelled_jobs_are_cloned_by_filter(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.api.jobs.many.clones.AT_ONCE", 3)
@@ -83,7 +83,7 @@ async def test_what_was_cancelled_by_mistake_is_cloned_by_filter(
     assert (await api("POST", "/v1/jobs/clone", {"filter": {}})).code == "validation"
 
 
-async def test_what_was_planned_for_later_is_cloned_for_that_time(api: Api) -> None:
+async def test_the_clone_of_a_future_job_keeps_its_run_time(api: Api) -> None:
     later = {"run_at": "2999-01-01T00:00:00.000Z", "expires_at": "2999-01-02T00:00:00.000Z"}
     await api.submit(name="remind", **later)
     first = await api.submit(name="first")

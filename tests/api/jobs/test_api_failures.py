@@ -1,4 +1,4 @@
-"""Failures by cause: grouped, listed, counted, mended and replayed as a group."""
+"""Tests grouping dead letters by cause, and listing, counting, fixing and replaying a group."""
 
 import asyncio
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ from quorate.wire.parsing.flags_encoded_as_whitespace import NAMED, SINGLE_ARGUM
 
 @pytest.fixture
 async def causes(api):
-    """Three causes, of which two are of one task; the ids of the first."""
+    """Creates seven dead letters with three causes, two of one task. Returns their ids."""
     worker = await api.worker(tasks=["charge", "mail"])
     ids = []
     for number in range(7):
@@ -69,7 +69,7 @@ async def test_a_group_is_listed_page_by_page_and_counted(api, causes):
     assert (await api.get("/v1/jobs/count?name=charge"))["failed"] == 6
 
 
-async def test_a_field_is_mended_in_a_whole_group(api, causes):
+async def test_a_payload_field_is_fixed_in_a_whole_group(api, causes):
     group = (await api.get("/v1/dlq/groups"))["items"][0]["group"]
     body = {"filter": {"group": group}, "payload_merge": {"card": "visa"}, "max_retries": 1}
     answer = (await api("POST", "/v1/dlq/replay", body)).json
@@ -79,7 +79,7 @@ async def test_a_field_is_mended_in_a_whole_group(api, causes):
     assert (await api.get("/v1/dlq/groups"))["count"] == 3
 
 
-async def test_what_failed_later_is_left_alone(api, causes):
+async def test_the_before_filter_excludes_later_failures(api, causes):
     job = await api.get(f"/v1/jobs/{causes[0]}")
     body = {"filter": {"name": "charge", "before": job["finished_at"]}}
     assert (await api("POST", "/v1/dlq/purge", body)).json["count"] == 0
@@ -97,7 +97,7 @@ async def test_what_failed_later_is_left_alone(api, causes):
         ({"all": True, "payload_merge": [1]}, "/payload_merge"),
     ],
 )
-async def test_a_bad_choice_changes_nothing(api, causes, body, pointer):
+async def test_an_invalid_replay_request_changes_nothing(api, causes, body, pointer):
     answer = await api("POST", "/v1/dlq/replay", body)
     assert (answer.status, answer.pointer) == (422, pointer)
     assert (await api.get("/v1/dlq/groups"))["count"] == 7
@@ -119,7 +119,7 @@ async def test_a_change_is_not_copied_into_payloads_without_bound(api, causes, m
 
 
 async def test_fields_are_merged_into_objects_only(api):
-    """Order 8 would be gone otherwise."""
+    """Otherwise the merge would replace the payload 8, and lose it."""
     for payload in ({"order": 7}, 8, None):
         await api.bury(payload=payload)
     body = {"all": True, "payload_merge": {"channel": "sms"}}
@@ -134,7 +134,7 @@ async def test_fields_are_merged_into_objects_only(api):
     assert payloads == [{"channel": "sms"}, {"order": 7, "channel": "sms"}]
 
 
-async def test_what_no_worker_gets_is_told_with_its_reason(api):
+async def test_held_jobs_are_listed_with_their_reason(api):
     await api.submit(name="lost", queue="attic")
     await api.submit(name="t", queue="mail")
     await api("POST", "/v1/queues/mail/pause")
@@ -156,7 +156,7 @@ async def test_what_no_worker_gets_is_told_with_its_reason(api):
         ("", ""),
     ],
 )
-def test_a_message_is_cleaned_of_what_varies(message, expected):
+def test_numbers_and_ids_in_a_message_are_masked(message, expected):
     assert normalize_message(message) == expected
 
 
@@ -171,12 +171,12 @@ def test_a_message_is_cleaned_of_what_varies(message, expected):
         (b"", {"a": "\u00fc"}, '{"a":"\u00fc"}'.encode()),
     ],
 )
-def test_fields_are_merged_as_the_standard_says(payload, changes, expected):
+def test_fields_are_merged_as_in_json_merge_patch(payload, changes, expected):
     raw = {name: msgspec.Raw(msgspec.json.encode(value)) for name, value in changes.items()}
     assert merge_patch(payload, raw) == expected
 
 
-def test_a_merged_payload_is_read_as_before():
+def test_a_merged_payload_keeps_its_argument_marker():
     for mark in (SINGLE_ARGUMENT, NAMED):
         text = merged_payload(7, mark + b'"a":1}', {"b": msgspec.Raw(b"2")})
         assert text == mark + b'"a":1,"b":2}'
@@ -195,8 +195,8 @@ async def test_a_key_for_some_queues_counts_only_them(api):
     assert (await api("GET", "/v1/jobs/count?queue=attic", **bearer)).status == 403
 
 
-async def test_a_busy_node_looks_as_often_as_an_idle_one():
-    """It keeps an answer for long if that took long to find, not if others had much to do."""
+async def test_a_busy_node_rescans_as_often_as_an_idle_one():
+    """How long a scan is cached depends on its own work, not on the time spent in other tasks."""
     clock, state, looked = ManualClock(), State(), []
     services = SimpleNamespace(clock=clock, raft=SimpleNamespace(state=state))
 
@@ -215,7 +215,7 @@ async def test_a_busy_node_looks_as_often_as_an_idle_one():
     assert await scans.find(services, "all", look, may_be_old=True) == 2
 
 
-async def test_equal_failures_of_two_tenants_are_apart(tenants):
+async def test_equal_failures_of_two_tenants_are_separate_groups(tenants):
     dead = {}
     for who in ("red", "blue", "cluster"):
         job = (await tenants(who, "POST", "/v1/jobs", {"name": "t", "max_retries": 0})).json
@@ -238,7 +238,7 @@ async def test_equal_failures_of_two_tenants_are_apart(tenants):
     assert [item["id"] for item in replayed.json["items"]] == [dead["red"]]
 
 
-async def test_a_trial_counts_only_jobs_to_which_it_could_be_done(api):
+async def test_a_dry_run_lists_only_jobs_that_the_action_applies_to(api):
     dead = await api.bury()
     waits = await api.submit()
     for verb, fitting in (("retry", dead), ("cancel", waits)):
@@ -248,8 +248,8 @@ async def test_a_trial_counts_only_jobs_to_which_it_could_be_done(api):
 
 
 @pytest.mark.parametrize("verb", ["replay", "purge"])
-async def test_a_part_in_which_nothing_can_be_done_stands_in_no_way(api, monkeypatch, verb):
-    """The newest two cannot live again, as other jobs have their keys."""
+async def test_a_page_of_conflicting_jobs_does_not_block_the_next(api, monkeypatch, verb):
+    """The two newest dead letters cannot be replayed, because other jobs hold their keys."""
     monkeypatch.setattr("cluster.api.jobs.dead_letters.dead_letter_routes.IDS_MAX", 2)
     keys = [{}, *({"unique_key": key, "unique_ttl_seconds": 0} for key in "ab")]
     dead = [await api.bury(**key) for key in keys]

@@ -1,4 +1,4 @@
-"""Jobs of one key that begin one after the other, or only the newest of those that wait."""
+"""Tests jobs with the same unique key that run in order, or are debounced (`after`)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def index(api: Api, version: int, **fields: Any) -> int:
 
 
 async def later(api: Api, seconds: int) -> None:
-    """Time passes with the entries of the log."""
+    """Advances the clock, and writes a log entry so that the replicated time follows."""
     api.node.wall.advance(seconds * SECOND_MS)
     await api("POST", "/v1/events/tick", {})
 
@@ -47,8 +47,7 @@ async def test_one_runs_and_one_waits(api: Api) -> None:
     assert await begun(worker) == [(third, b"5")]
 
 
-async def test_what_waits_takes_its_time(api: Api) -> None:
-    """Each further submission puts it off, but not for ever."""
+async def test_a_debounced_job_is_deferred_up_to_its_maximum_delay(api: Api) -> None:
     worker = await api.worker()
     first = await index(api, 0, delay_seconds=5, delay_max_seconds=12)
     for version in range(1, 4):
@@ -59,7 +58,7 @@ async def test_what_waits_takes_its_time(api: Api) -> None:
     assert await begun(worker) == [(first, b"3")]
 
 
-async def test_one_of_several_that_wait_together_takes_what_is_newer(api: Api) -> None:
+async def test_a_waiting_job_of_a_batch_gets_the_newest_payload(api: Api) -> None:
     before = await index(api, 0, unique_key=None, on_conflict="return")
     asked = {"name": "t", "depends_on": [str(before)], "payload": 1}
     jobs = [{**asked, "unique_key": key} for key in ("other", "page")]
@@ -70,7 +69,7 @@ async def test_one_of_several_that_wait_together_takes_what_is_newer(api: Api) -
     assert (await api.get(f"/v1/jobs/{second}"))["payload"] == 2
 
 
-async def test_a_retry_comes_before_what_is_newer(api: Api) -> None:
+async def test_a_retry_runs_before_the_newer_job(api: Api) -> None:
     worker = await api.worker()
     first = await index(api, 1)
     await worker.take()
@@ -84,8 +83,8 @@ async def test_a_retry_comes_before_what_is_newer(api: Api) -> None:
     assert await begun(worker) == [(second, b"3")]
 
 
-async def test_without_the_one_that_waits_the_next_waits(api: Api) -> None:
-    """And not beside the one that runs."""
+async def test_the_next_job_still_waits_after_the_waiting_job_is_cancelled(api: Api) -> None:
+    """It must not run at the same time as the running job."""
     worker = await api.worker()
     first = await index(api, 1)
     await worker.take()
@@ -96,7 +95,7 @@ async def test_without_the_one_that_waits_the_next_waits(api: Api) -> None:
     assert await begun(worker) == [(third, b"3")]
 
 
-async def test_what_is_cancelled_while_it_runs_is_waited_for(api: Api) -> None:
+async def test_the_next_job_waits_until_a_cancelled_job_has_stopped(api: Api) -> None:
     worker = await api.worker()
     first = await index(api, 1)
     await worker.take()
@@ -107,7 +106,7 @@ async def test_what_is_cancelled_while_it_runs_is_waited_for(api: Api) -> None:
     assert await begun(worker) == [(second, b"2")]
 
 
-async def test_it_goes_with_locks_and_not_with_other_jobs(api: Api) -> None:
+async def test_debouncing_works_with_locks_but_not_with_dependencies(api: Api) -> None:
     worker = await api.worker()
     first = await index(api, 1, locks=["db"])
     assert await begun(worker) == [(first, b"1")]
@@ -120,8 +119,8 @@ async def test_it_goes_with_locks_and_not_with_other_jobs(api: Api) -> None:
     assert (refused.status, refused.json["errors"][0]["pointer"]) == (422, "/depends_on")
 
 
-async def test_each_waits_for_the_one_before_it(api: Api) -> None:
-    """Also when one in the middle is cancelled; others notice nothing."""
+async def test_in_order_jobs_wait_for_their_predecessor(api: Api) -> None:
+    """This holds even if a job in the middle is cancelled. Other keys are not affected."""
     worker = await api.worker()
     ids = [await index(api, version, on_conflict="in_order") for version in range(4)]
     other = await index(api, 9, on_conflict="in_order", unique_key="other")
@@ -139,8 +138,8 @@ async def test_each_waits_for_the_one_before_it(api: Api) -> None:
     assert await begun(worker) == [(last, b"5")]
 
 
-async def test_a_dead_letter_holds_up_those_behind_it(api: Api) -> None:
-    """Those that came before its death, and after; until it has completed, or is purged."""
+async def test_a_dead_letter_blocks_later_jobs_in_strict_order(api: Api) -> None:
+    """Jobs from before and after the failure wait until the dead letter completes or is purged."""
     worker, strict = await api.worker(), {"on_conflict": "in_strict_order", "max_retries": 0}
     first, second = [await index(api, version, **strict) for version in (1, 2)]
     await worker.take()
@@ -162,7 +161,7 @@ async def test_a_dead_letter_holds_up_those_behind_it(api: Api) -> None:
     assert await begun(worker) == [(third, b"3")]
 
 
-async def test_the_time_to_wait_for_a_worker_begins_with_the_turn(api: Api) -> None:
+async def test_the_queue_timeout_starts_when_the_predecessor_ends(api: Api) -> None:
     worker, waits = await api.worker(), {"on_conflict": "in_order", "queue_timeout_seconds": 5}
     first, second = [await index(api, version, **waits) for version in (1, 2)]
     assert await begun(worker) == [(first, b"1")]
@@ -171,7 +170,7 @@ async def test_the_time_to_wait_for_a_worker_begins_with_the_turn(api: Api) -> N
     assert await begun(worker) == [(second, b"2")]
 
 
-async def test_what_is_put_off_does_not_expire_meanwhile(api: Api) -> None:
+async def test_a_debounced_job_does_not_expire_while_it_is_deferred(api: Api) -> None:
     worker, waits = await api.worker(), {"delay_seconds": 5, "queue_timeout_seconds": 3}
     first = await index(api, 0, **waits)
     for version in range(1, 6):
@@ -181,8 +180,8 @@ async def test_what_is_put_off_does_not_expire_meanwhile(api: Api) -> None:
     assert await begun(worker) == [(first, b"5")]
 
 
-async def test_a_job_that_has_not_begun_takes_what_is_newer(api: Api) -> None:
-    """Also when it is due and no worker is there."""
+async def test_a_job_that_has_not_started_gets_the_newest_payload(api: Api) -> None:
+    """This holds even if the job is already due and only lacks a worker."""
     first = await index(api, 1)
     assert {await index(api, version) for version in (2, 3)} == {first}
     assert await begun(await api.worker()) == [(first, b"3")]

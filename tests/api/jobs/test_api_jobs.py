@@ -1,4 +1,4 @@
-"""One job at a time, as a client sees it."""
+"""Tests the routes for a single job: submit, read, wait, cancel, retry, clone and follow."""
 
 import asyncio
 from datetime import datetime
@@ -237,7 +237,7 @@ async def test_wait_answers_when_the_job_is_finished(api, node):
     assert (await waiting)["status"] == "completed"
 
 
-async def test_wait_ends_with_the_time(api):
+async def test_wait_returns_the_pending_job_after_its_timeout(api):
     job_id = await api.submit()
     assert (await api.get(f"/v1/jobs/{job_id}?wait=0.01"))["status"] == "pending"
 
@@ -293,7 +293,7 @@ async def test_live_and_finished_jobs_can_be_cloned(api):
     assert again.json["tags"] == ["x"]
 
 
-async def test_the_timeline_tells_the_life_of_a_job(api, node):
+async def test_the_timeline_lists_every_attempt_of_a_job(api, node):
     job_id = await api.submit(retry={"base_seconds": 0.001, "max_seconds": 0.001})
     worker = await api.worker()
     await worker.take()
@@ -321,7 +321,7 @@ async def test_the_timeline_of_a_dead_letter_ends_there(api):
     assert [e["event"] for e in events] == ["created", "started", "failed", "dead_letter"]
 
 
-async def test_lists_for_people_have_only_the_beginning_of_what_is_long(api, node):
+async def test_the_preview_parameter_truncates_long_payloads_in_lists(api, node):
     long, short = {"text": "é" * 100_000}, {"to": "ann"}
     await api.submit(payload=short)
     await api.bury(payload=long)
@@ -347,7 +347,7 @@ async def test_head_is_get_without_a_body(api):
 
 
 @pytest.mark.parametrize("body", [b'[{"name":"t"}]', b'{"name":"t"}\n{"name":"t"}\n'])
-async def test_whoever_sends_many_jobs_to_the_route_for_one_is_told_where_they_go(api, body):
+async def test_many_jobs_sent_to_the_single_job_route_get_a_hint(api, body):
     answer = await api("POST", "/v1/jobs", body)
     assert answer.status in (400, 422)
     assert "POST /v1/jobs/batch takes many jobs" in answer.json["detail"]
@@ -364,8 +364,8 @@ async def test_a_lost_attempt_keeps_its_last_lines_and_says_why_it_ended(api, no
     assert log == {"attempt": 1, "text": "half done\n[worker w1 was lost: no heartbeat]"}
 
 
-async def test_progress_tells_when_the_job_will_have_ended(api, node):
-    """The first report may be of what an earlier attempt has done."""
+async def test_progress_reports_give_an_estimated_end(api, node):
+    """The first report gives no estimate, because it may include an earlier attempt's work."""
     job_id, worker = await api.submit(), await api.worker()
     await worker.take()
     ends = []
@@ -394,7 +394,7 @@ async def test_a_job_can_be_followed_to_its_end(api, node):
     assert rest.strip().split("\n\n")[-1].startswith("event: end\n")
 
 
-async def test_a_browser_that_connects_again_hears_what_is_new(api, node):
+async def test_an_event_stream_resumes_from_last_event_id(api, node):
     job_id, worker = await api.submit(), await api.worker()
     await worker.take()
     path, live = f"/v1/jobs/{job_id}/events", node.services.live

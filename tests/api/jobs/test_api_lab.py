@@ -133,7 +133,7 @@ async def test_the_type_of_a_named_job_may_be_left_out(api, given, job_type):
         ({}, "/job_type", "required"),
     ],
 )
-async def test_a_type_that_says_something_else_is_refused_by_name(api, body, pointer, word):
+async def test_a_job_type_that_contradicts_other_fields_is_refused(api, body, pointer, word):
     answer = await api("POST", "/jobs", body)
     assert (answer.status, answer.code, answer.pointer) == (422, "validation", pointer)
     assert word in answer.json["errors"][0]["detail"]
@@ -157,6 +157,6 @@ async def test_wrong_lab_jobs_are_pointed_at(api, change, pointer):
 
 
 @pytest.mark.parametrize("job_id", ["9", "nope"])
-async def test_no_lab_job_is_unknown(api, job_id):
+async def test_a_missing_lab_job_gets_404(api, job_id):
     answer = await api("GET", f"/jobs/{job_id}")
     assert (answer.status, answer.code) == (404, "unknown_job")

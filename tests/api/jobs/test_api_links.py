@@ -1,4 +1,4 @@
-"""Jobs that wait for others, and jobs that follow the end of others."""
+"""Tests job dependencies, follow-up jobs (`on_success`, `on_failure`) and locks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cluster.machine.jobs import lifecycle
 
 
 async def finish(api: Api, worker: FakeWorker, job_id: str, **how: object) -> None:
-    """This job ends as soon as the worker has it."""
+    """Waits until the job runs, and then completes it, or fails it if `error` is given."""
     live = api.node.raft.state.tables.jobs
     await until(lambda: live[int(job_id)].state == lifecycle.RUNNING)
     while not worker.jobs.empty():
@@ -40,7 +40,7 @@ async def test_a_job_starts_when_all_it_depends_on_have_completed(api: Api) -> N
     assert [str(job.job_id) for job in await worker.take()] == [late]
 
 
-async def test_what_cannot_run_any_more_is_skipped_with_the_first_cause(api: Api) -> None:
+async def test_dependents_of_a_failed_job_are_skipped_with_the_root_cause(api: Api) -> None:
     worker = await api.worker()
     first = await api.submit(max_retries=0)
     second = await api.submit(depends_on=[first])
@@ -56,7 +56,7 @@ async def test_what_cannot_run_any_more_is_skipped_with_the_first_cause(api: Api
     assert late["error_message"] == f"job {gone} was cancelled: cancelled by a client"
 
 
-async def test_a_job_follows_the_end_of_another(api: Api) -> None:
+async def test_a_follow_up_job_gets_the_outcome_of_its_parent(api: Api) -> None:
     worker = await api.worker(tasks=("t", "after"))
     after = {"name": "after", "payload": {"order": 7}, "queue": "default"}
     job_id = await api.submit(on_success=after, on_failure={"name": "never"})
@@ -85,7 +85,7 @@ async def test_a_replayed_dead_letter_is_followed_again(api: Api) -> None:
     assert names == {"after"}
 
 
-async def test_what_follows_may_be_followed_and_has_bounds(api: Api) -> None:
+async def test_a_follow_up_job_may_have_its_own_follow_up_and_timeout(api: Api) -> None:
     last = {"name": "last", "total_timeout_seconds": 9}
     job_id = await api.submit(on_failure={"name": "undo", "on_failure": last})
     await api("POST", f"/v1/jobs/{job_id}/cancel")
@@ -113,7 +113,7 @@ async def test_jobs_with_the_same_lock_run_one_after_the_other(api: Api) -> None
     assert (await api.get("/v1/locks"))["items"] == []
 
 
-async def test_a_batch_may_have_both(api: Api) -> None:
+async def test_a_batch_may_mix_jobs_with_and_without_dependencies(api: Api) -> None:
     first = await api.submit()
     jobs = [{"name": "t"}, {"name": "t", "depends_on": [first]}, {"name": "t", "depends_on": []}]
     ids = (await api("POST", "/v1/jobs/batch", {"jobs": jobs})).json["ids"]

@@ -29,7 +29,7 @@ async def tenants(tmp_path: Path) -> AsyncIterator[Tenants]:
 
 
 async def moves(tenants: Tenants, job_id: str, *said: dict[str, Any], first: int = 1) -> list[str]:
-    """The codes of these moves of the job's first attempt."""
+    """Sends moves for the job's first attempt, and returns their error codes."""
     who = {"job_id": job_id, "attempt": 1}
     numbered = [{**who, "number": n, **move} for n, move in enumerate(said, first)]
     answer = await tenants("red", "POST", "/v1/steps", {"moves": numbered})
@@ -68,7 +68,7 @@ async def test_a_send_waits_for_the_end_and_the_message_stays_visible(tenants: T
     job_id, _ = await running(tenants)
     sending = asyncio.create_task(tenants("red", "POST", f"/v1/jobs/{job_id}/messages?wait=60", {}))
     while not (await tenants.get("red", f"/v1/jobs/{job_id}/mailbox"))["unread"]:
-        pass  # Each answer takes a moment.
+        pass  # Each request paces the loop.
     await tenants("red", "POST", f"/v1/jobs/{job_id}/cancel", {})
     assert (await sending).json["status"] == "undelivered"
     assert len((await tenants.get("red", "/v1/messages/undelivered"))["items"]) == 1
@@ -98,7 +98,7 @@ async def test_a_function_that_cleans_up_takes_no_messages(tenants: Tenants) -> 
 
 
 async def test_a_message_is_given_back_only_with_its_record(tenants: Tenants) -> None:
-    """If the worker is lost before it begins again, the next attempt finds the record."""
+    """If the worker is lost before the function restarts, the next attempt finds the record."""
     job_id, message_id = await running(tenants)
     path, give_back = f"/v1/jobs/{job_id}/mailbox", {"kind": "give_back", "wait": int(message_id)}
     assert await moves(tenants, job_id, give_back, first=2) == [""]
@@ -142,7 +142,7 @@ async def test_a_full_queue_takes_messages_for_the_jobs_that_it_has(tenants: Ten
     assert (await tenants("red", "POST", "/v1/messages", other)).code == "queue_full"
 
 
-async def test_ended_mailboxes_give_way_within_their_tenant(
+async def test_mailboxes_of_finished_jobs_are_evicted_within_their_tenant(
     tenants: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table, "ENDED_BYTES_MAX", 2_000)

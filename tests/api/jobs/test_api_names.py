@@ -1,4 +1,4 @@
-"""Names are written as people write them, and no two that differ look alike by what nobody sees."""
+"""Tests that names may contain zero-width joiners only where a script or an emoji needs them."""
 
 from urllib.parse import quote
 

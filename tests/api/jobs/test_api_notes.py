@@ -1,4 +1,4 @@
-"""Descriptions and metadata of jobs: shown, and found by lists, whatever has become of the jobs."""
+"""Tests that a job's description and metadata (notes) are shown and searchable in any status."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_a_job_is_shown_found_and_cloned_with_its_notes(api: Api, end: str
 
 
 @pytest.mark.parametrize("end", ENDS)
-async def test_lists_show_of_a_job_what_is_shown_of_it_alone(api: Api, end: str) -> None:
+async def test_a_list_shows_the_same_fields_as_the_single_job(api: Api, end: str) -> None:
     job_id = await api.submit(**NOTES, keys={"customer": "c"}, prefers={"a": "b"}, max_retries=0)
     await bring_to(api, job_id, end)
     alone = await api.get(f"/v1/jobs/{job_id}")
@@ -78,14 +78,14 @@ async def test_a_batch_has_notes_beside_keys_and_plain_jobs(api: Api) -> None:
 
 
 @pytest.mark.parametrize("more", [{}, {"keys": {"customer": "c"}}, {"priority": 3}])
-async def test_like_jobs_of_a_batch_share_blocks_whatever_their_notes(
+async def test_similar_jobs_of_a_batch_share_blocks_despite_different_notes(
     api: Api, more: dict[str, Any]
 ) -> None:
     notes = [{"metadata": {"order": str(n)}, "description": f"No. {n}"} for n in range(1, 1_200)]
     jobs = [{"name": "t", **more, **each} for each in ({}, *notes)]
     made = (await api("POST", "/v1/jobs/batch", jobs)).json["ids"]
     tables = api.node.raft.state.tables
-    assert len(tables.jobs.blocks) == 2  # of at most 1,000
+    assert len(tables.jobs.blocks) == 2  # a block holds at most 1,000 jobs
     assert len(tables.job_notes) == len(made) - 1
     for number in (1, 999, 1_000, 1_001, 1_199):
         assert await ids(api, f"metadata=order:{number}") == [made[number]]
@@ -108,7 +108,7 @@ async def test_notes_are_changed_while_a_job_waits(api: Api) -> None:
     assert not api.node.raft.state.tables.job_notes
 
 
-async def test_many_are_cancelled_retried_and_forgotten_by_their_metadata(api: Api) -> None:
+async def test_jobs_are_cancelled_cloned_and_retried_by_their_metadata(api: Api) -> None:
     wanted = {"filter": {"metadata": {"order": "42"}}}
     live, other = await api.submit(**NOTES), await api.submit(metadata={"order": "4"})
     assert (await api.get("/v1/jobs/count?metadata=order:42"))["pending"] == 1
@@ -129,7 +129,7 @@ async def test_many_are_cancelled_retried_and_forgotten_by_their_metadata(api: A
     assert (await api.get(f"/v1/jobs/{dead}"))["metadata"] == NOTES["metadata"]
 
 
-async def test_what_follows_a_job_has_notes_of_its_own(api: Api) -> None:
+async def test_a_follow_up_job_has_notes_of_its_own(api: Api) -> None:
     after = {"name": "after", "metadata": {"order": "42"}}
     job_id = await api.submit(on_success=after)
     await bring_to(api, job_id, "completed")
@@ -180,7 +180,7 @@ async def test_bad_notes_are_refused(api: Api, fields: dict[str, Any], told: str
 @pytest.mark.parametrize(
     "query", ["metadata=order", "metadata=:4", "metadata=a:1&metadata=a:2", "description=!"]
 )
-async def test_bad_questions_are_refused(api: Api, query: str) -> None:
+async def test_invalid_note_filters_are_refused(api: Api, query: str) -> None:
     assert (await api("GET", f"/v1/jobs?{query}")).status == 422
 
 

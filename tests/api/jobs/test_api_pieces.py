@@ -1,4 +1,4 @@
-"""What jobs send before they end, as nodes keep it and tell it to readers."""
+"""Tests how nodes store the chunks (pieces) that a running job streams, and serve them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorate.wire.frames.from_worker import PiecesItem
 
 
 def told(raw: bytes) -> list[Any]:
-    """Words, and the kinds of other events that readers of pieces look at."""
+    """Parses an event stream into its chunk values and its restart, gap and end events."""
     found: list[Any] = []
     for event in raw.decode().split("\n\n"):
         fields = dict(line.split(": ", 1) for line in event.split("\n") if ": " in line)
@@ -33,7 +33,7 @@ def words(start: int, stop: int) -> list[bytes]:
     return [b"%d" % number for number in range(start, stop)]
 
 
-async def test_readers_go_on_where_they_were_and_hear_of_what_is_gone(api, node, monkeypatch):
+async def test_readers_resume_from_their_last_event_id(api, node, monkeypatch):
     monkeypatch.setattr(pieces, "JOB_BYTES_MAX", 2_000)
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
@@ -47,7 +47,7 @@ async def test_readers_go_on_where_they_were_and_hear_of_what_is_gone(api, node,
         return told((await api("GET", f"/v1/jobs/{job_id}/events", **headers)).raw)
 
     send(1, words(1, 11))
-    send(8, words(8, 13))  # said again after the link was lost
+    send(8, words(8, 13))  # resent after a lost connection
     async with api.client.get(f"/v1/jobs/{job_id}/events") as answer:
         raw = b""
         while b"id: p1.12\n" not in raw:
@@ -69,7 +69,7 @@ async def test_readers_go_on_where_they_were_and_hear_of_what_is_gone(api, node,
 
 
 @pytest.mark.usefixtures("no_pauses")
-async def test_a_reader_who_takes_nothing_is_cut_off_and_holds_up_nobody(api, node, monkeypatch):
+async def test_a_stalled_reader_is_cut_off_and_blocks_no_other_reader(api, node, monkeypatch):
     monkeypatch.setattr(job_progress_stream, "LATE_SECONDS", 0.1)
     cut_off, run = asyncio.Event(), job_progress_stream.EventWriter.run
 
@@ -100,7 +100,7 @@ async def test_a_reader_who_takes_nothing_is_cut_off_and_holds_up_nobody(api, no
     writer.close()
 
 
-async def test_what_no_node_has_any_more_is_a_gap(api, node, monkeypatch):
+async def test_evicted_chunks_are_reported_as_a_gap(api, node, monkeypatch):
     monkeypatch.setattr(pieces, "JOB_BYTES_MAX", 2_000)
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
@@ -116,7 +116,7 @@ async def test_what_no_node_has_any_more_is_a_gap(api, node, monkeypatch):
     assert gap == ("gap", {"pieces": first - 11})
 
 
-async def test_a_new_leader_takes_pieces_of_ended_jobs_from_who_ran_them(api, node):
+async def test_chunks_of_a_finished_job_are_accepted_only_from_its_worker(api, node):
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
     await node.registry.complete(worker.id, [job_id], [1], None, None)
@@ -128,14 +128,14 @@ async def test_a_new_leader_takes_pieces_of_ended_jobs_from_who_ran_them(api, no
     assert told((await api("GET", path, **{"Last-Event-ID": "p1.2"})).raw) == ["late", "END"]
 
 
-async def test_a_worker_in_any_language_sends_pieces_by_requests(api, node):
+async def test_a_worker_can_send_chunks_over_http(api, node):
     job_id, worker = await api.submit(), await api.worker()
     await worker.take()
     path = f"/v1/jobs/{job_id}/pieces"
     body = b'{"attempt": 1, "pieces": [{"a":\n 1}, "two\\n\\nevent: end"], "step": ["b",\n7]}'
     assert (await api("PUT", path, body)).json == {"next": 3}
     lacking = {"attempt": 1, "pieces": [9], "number": 9, "oldest": 2}
-    assert (await api("PUT", path, lacking)).json == {"next": 3}  # say 3 to 8 first
+    assert (await api("PUT", path, lacking)).json == {"next": 3}  # chunks 3 to 8 must come first
     assert (await api("PUT", path, {**lacking, "oldest": 9})).json == {"next": 10}
     assert (await api("PUT", path, {"attempt": 2, "pieces": [1]})).code == "stale_attempt"
     await node.registry.complete(worker.id, [int(job_id)], [1], None, None)
@@ -151,7 +151,7 @@ def test_a_piece_is_one_json_value(text: bytes) -> None:
 
 
 async def second_attempt(api, node) -> tuple[int, Any]:
-    """A job in its second attempt, at a leader that has heard nothing of the first."""
+    """Starts a job's second attempt, on a leader that has no chunks of the first attempt."""
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
     await node.services.proposer.propose(ReleaseJobs(worker.id, [job_id], [1]))
