@@ -1,1 +1,1 @@
-"""Real processes: start a cluster, hurt it, judge what is left."""
+"""Fault tests on real processes: start a cluster, inject faults, and check the outcome."""

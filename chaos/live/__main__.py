@@ -1,13 +1,13 @@
-"""Scenarios of faults on real processes under load, judged by what everybody saw.
+"""Runs fault scenarios on real processes under load, and checks the recorded history.
 
     python -m chaos.live --list
     python -m chaos.live --scenario crashes --minutes 5 --seed 7
     python -m chaos.live --scenario processes --faults 500
     python -m chaos.live --scenario all --minutes 60 --log night.jsonl
 
-The seed chooses faults and requests; when exactly things happen is up to the machine. After a
-failure the folder with the data and all logs stays. `all` runs a minute of each scenario in turn
-until the minutes are over; with the log of an earlier run it goes on where that one was.
+The seed determines the faults and requests, but not their exact timing. After a failure, the folder
+with the data and all logs is kept. `all` runs each scenario in turn for a minute, until `--minutes`
+have passed. Given the log of an earlier run, it resumes that run.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def main() -> int:
     arguments = parser.parse_args()
     if complaint := _complaint(arguments):
         parser.error(complaint)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no process is left behind
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up child processes
     if arguments.list:
         for name in names():
             print(f"{name:12} {load(name).about}")
@@ -74,7 +74,7 @@ def main() -> int:
 
 
 def _complaint(arguments: argparse.Namespace) -> str:
-    """What would do nothing, and could be taken for a clean run."""
+    """Returns an error for arguments that would do nothing and so look like a clean run."""
     is_all = arguments.scenario == "all"
     slice_s = SLICE_S if arguments.slice is None else arguments.slice
     if arguments.minutes <= 0 or slice_s <= 0:
@@ -104,7 +104,7 @@ def _one(arguments: argparse.Namespace, folder: Path) -> bool:
 def _all(arguments: argparse.Namespace, folder: Path) -> bool:
     log = arguments.log or folder / "night.jsonl"
     night = Night(names(), arguments.seed, folder, log, arguments.slice or SLICE_S)
-    with contextlib.suppress(KeyboardInterrupt):  # the verdict on what there is
+    with contextlib.suppress(KeyboardInterrupt):  # still report the finished runs
         night.run(arguments.minutes)
     told = night.told()
     print(verdict_of(told), flush=True)

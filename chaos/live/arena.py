@@ -1,4 +1,4 @@
-"""Where faults strike: a cluster with its workers, what may befall it, and how clients ask it."""
+"""Sets up the cluster, workers, network, disk and HTTP client for a fault test."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from quorate.drill.journal import JOURNAL_VARIABLE
 
 TASKS = "chaos.live.programs.tasks:app"
 PROGRAM = Path(__file__).parent / "programs" / "faulty_node.py"
-RUNS = "runs"  # the file that workers write down in what they run
+RUNS = "runs"  # the file in which workers record each attempt that they run
 LATE_SLOTS = 8
 SECRET = {"QUORATE_CLUSTER_SECRET": "only for this run"}
 
 
 class NotPossibleError(Exception):
-    """This machine cannot run the scenario; says why."""
+    """This machine cannot run the scenario. The message says why."""
 
 
 @asynccontextmanager
@@ -37,7 +37,7 @@ async def arena(
     part: ClusterPart, folder: Path, seed: int | str, flags: Sequence[str],
     env: Mapping[str, str] | None = None, program: Path = PROGRAM,
 ) -> AsyncIterator[tuple[Field, Asker]]:  # fmt: skip
-    """From the first process to the last. Raises NotPossibleError."""
+    """Starts all processes and stops them on exit. May raise NotPossibleError."""
     env = {JOURNAL_VARIABLE: str(folder / RUNS), **(env or {})}
     async with AsyncExitStack() as stack:
         disk = stack.enter_context(_small_disk(folder / "disk", part.disk_mb))
@@ -51,7 +51,7 @@ async def arena(
                 raise NotPossibleError("making network namespaces is not allowed here")
             segment = stack.enter_context(Segment(part.nodes))
             places = segment.places
-            env |= SECRET  # others than this machine could reach those addresses
+            env |= SECRET  # these addresses are not loopback, so nodes need a secret
         cluster = LocalCluster(
             disk or folder, part.nodes, flags, env, places=places, program=program, logs=folder
         )
@@ -65,7 +65,7 @@ async def arena(
 
 @contextmanager
 def _small_disk(folder: Path, size_mb: int) -> Iterator[Path | None]:
-    """A file system of this size at the folder."""
+    """Mounts a tmpfs of this size at `folder`. Yields None if the size is 0."""
     if not size_mb:
         yield None
         return
@@ -81,7 +81,7 @@ def _small_disk(folder: Path, size_mb: int) -> Iterator[Path | None]:
 
 
 def _owner(cluster: LocalCluster, port: int) -> str:
-    """The node whose end of a connection has this port."""
+    """Returns the name of the node that owns the connection with this local port."""
     inode = inode_of(port)
     running = [node for node in cluster.nodes if inode and node.is_running]
     return next((node.name for node in running if holds(node.pid, inode)), "")

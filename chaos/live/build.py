@@ -1,4 +1,4 @@
-"""Which build is running: what was found belongs to it and to no other."""
+"""Identifies the build under test, because results are valid only for that build."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from chaos.live.processes import ROOT
 
 
 def commit() -> str:
-    """The commit, with `-dirty` if files were changed since; "" outside of a repository."""
+    """Returns the commit, with `-dirty` if files have changed, or "" outside a repository."""
     if shutil.which("git") is None or not (ROOT / ".git").exists():
         return ""
     words = ["git", "describe", "--always", "--dirty"]

@@ -1,11 +1,10 @@
-"""An answer that many read while it is written, word by word, and the leader is killed again and
-again.
+"""Streams a job's output word by word to many readers while the leader is killed repeatedly.
 
     python -m chaos.live.chat --readers 200 --words 15000 --kill-every 20
 
-Half of the readers are Python programs, half do as browsers do: when the connection ends they ask
-any other node, with the id of the last event. Each has to get every word once and in order, and the
-result. Exit code 1 if not.
+Half of the readers use the Python client. The others behave like browsers: they reconnect to a
+random node with the id of the last event. The exit code is 1 unless each reader gets every word
+once and in order, and then the result.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ from quorate.resources.events import events_in
 
 APP = "chaos.live.programs.chat_tasks:app"
 WORDS_PER_SECOND = 50.0
-SILENT_SECONDS = 20.0  # a node says something more often
+SILENT_SECONDS = 20.0  # read timeout; a node sends something more often than this
 
 
 class Reader:
-    """What one of them was told."""
+    """One reader of the stream, and what it has received."""
 
     def __init__(self) -> None:
         self.words: list[Any] = []
@@ -54,7 +53,7 @@ class Reader:
         stream = client.handle(job_id).stream()
         while self.result is None:
             self.connections += 1
-            with suppress(Unavailable):  # it has tried for long
+            with suppress(Unavailable):  # the client has given up retrying
                 async for word in stream:
                     self.hear(word)
                 self.result = stream.result
@@ -87,7 +86,7 @@ class Reader:
 async def kill_leaders(cluster: LocalCluster, every_s: float, killed: list[str]) -> None:
     while True:
         await asyncio.sleep(every_s)
-        # Not by `cluster.leader()`: a busy machine does not answer within its two seconds.
+        # Avoid `cluster.leader()`, because a busy machine exceeds its timeout of two seconds.
         told = {}
         with suppress(aiohttp.ClientError, TimeoutError):
             _, told = await cluster.request("GET", "/v1/cluster", timeout_s=60)
@@ -98,11 +97,11 @@ async def kill_leaders(cluster: LocalCluster, every_s: float, killed: list[str])
         killed.append(leader.name)
         await leader.wait()
         await leader.start()
-        await cluster.ready()  # or the next one would take the majority away
+        await cluster.ready()  # otherwise the next kill would break the quorum
 
 
 def differences(readers: list[Reader], words: int) -> list[str]:
-    """What should not be."""
+    """Describes each reader that got wrong words or a wrong result."""
     found = []
     for number, reader in enumerate(readers):
         if reader.words != [*range(words)]:
@@ -117,7 +116,7 @@ def differences(readers: list[Reader], words: int) -> list[str]:
 
 
 async def play(count: int, words: int, kill_every_s: float, seed: int, folder: Path) -> list[str]:
-    """Returns what should not be."""
+    """Runs the test and returns the violations."""
     rng, readers, killed = random.Random(seed), [Reader() for _ in range(count)], list[str]()
     async with LocalCluster(folder) as cluster:
         await cluster.worker("w", APP)

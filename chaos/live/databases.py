@@ -1,8 +1,8 @@
-"""PostgreSQL and MariaDB servers of one's own on loopback, which can be killed and started again.
+"""Private PostgreSQL and MariaDB servers on loopback, which tests can kill and restart.
 
-Used by tests and fault tests of what lies in a user's database. Each has a fresh folder and is
-ended by the process ids that were started here. Neither program runs as root, so there it runs as
-the user of its package.
+Tests of features that use the user's database need them. Each server has a fresh folder and is
+stopped by the process ids that were started here. Neither server runs as root, so under root it
+runs as the system user of its package.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LOG_CHARACTERS = 3_000
 
 @dataclass(frozen=True)
 class Database:
-    """One on a server. Nobody is asked for a password."""
+    """A database on a server, which needs no password."""
 
     scheme: str
     user: str
@@ -44,22 +44,22 @@ class Database:
 
 
 class DatabaseServer(ABC):
-    """Use as a context manager. What was committed survives `kill`; only with `is_synced` it went
-    through fsync, too, as on a machine that may lose power."""
+    """A server, used as a context manager. Commits survive `kill`. They are fsynced only with
+    `is_synced`, as on a machine that may lose power."""
 
     program: ClassVar[str]
     folders: ClassVar[str]  # where packages keep programs that are not on the PATH
     driver: ClassVar[str]
     scheme: ClassVar[str]
-    user: ClassVar[str]  # in the database
-    account: ClassVar[str]  # of the operating system, when this process is root
+    user: ClassVar[str]  # the database user
+    account: ClassVar[str]  # the system user to run as if this process is root
 
     def __init__(self, is_synced: bool = False) -> None:
         if (reason := self.missing()) is not None:
             raise RuntimeError(reason)
         self._is_synced = is_synced
         self._account = self.account if os.geteuid() == 0 else None
-        # Not below a folder that only this process's user may enter.
+        # The folder must not be inside one that only this process's user may enter.
         self.folder = Path(tempfile.mkdtemp(prefix=f"quorate-{self.scheme}-"))
         self.port = free_ports(1)[0]
         self._data = self.folder / "data"
@@ -75,7 +75,7 @@ class DatabaseServer(ABC):
 
     @classmethod
     def missing(cls) -> str | None:
-        """Why there can be no such server here; None if there can."""
+        """Returns the reason why this server cannot run here, or None if it can."""
         if cls.found(cls.program) is None:
             return f"the program {cls.program} is not installed"
         if find_spec(cls.driver) is None:
@@ -107,19 +107,19 @@ class DatabaseServer(ABC):
 
     @abstractmethod
     def _creation(self) -> list[str]:
-        """The command that fills the folder of data."""
+        """Returns the command that initializes the data folder."""
 
     @abstractmethod
     def _command(self) -> list[str]:
-        """The command that serves."""
+        """Returns the command that runs the server."""
 
     @abstractmethod
     def connect(self, name: str = "") -> Any:
-        """In autocommit mode; without a name, to the database that every server has."""
+        """Connects in autocommit mode. Without a name, it uses the default database."""
 
     def start(self) -> None:
-        """Waits until it answers. Started after `kill`, it may refuse until the last process of the
-        killed one is gone, so it is started again."""
+        """Starts the server and waits until it answers. After `kill`, the server may exit until the
+        last old process is gone, so the start is retried."""
         deadline = time.monotonic() + START_S
         while True:
             if self._process is None or self._process.poll() is not None:
@@ -131,17 +131,17 @@ class DatabaseServer(ABC):
             try:
                 self.connect().close()
                 return
-            except Exception as error:  # each driver has its own
+            except Exception as error:  # each driver has its own exceptions
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"{self.scheme}: {error!r}: {self._told()}") from error
                 time.sleep(0.05)
 
     def stop(self) -> None:
-        """In order, without waiting for clients."""
+        """Shuts down cleanly, without waiting for clients."""
         self._end(signal.SIGINT if self.scheme == "postgresql" else signal.SIGTERM)
 
     def kill(self) -> None:
-        """kill -9, of all its processes."""
+        """Sends SIGKILL to all processes of the server."""
         self._end(signal.SIGKILL)
 
     def restart(self) -> None:
@@ -162,7 +162,7 @@ class DatabaseServer(ABC):
         self._process.wait(END_S)
 
     def new_database(self) -> Database:
-        """Empty, for one test."""
+        """Creates an empty database for one test."""
         self._databases += 1
         name = f"test_{self._databases}"
         link = self.connect()
@@ -238,7 +238,7 @@ class MariaDB(DatabaseServer):
         argv = [str(self.found(self.program)), "--no-defaults", f"--datadir={self._data}"]
         argv += ["--bind-address=127.0.0.1", f"--port={self.port}", "--skip-name-resolve"]
         argv += [f"--socket={self.folder}/socket", "--character-set-server=utf8mb4"]
-        # 2 hands each commit to the operating system, which a killed server does not take along.
+        # With 2, each commit is written to the OS cache, so it survives a kill of the server.
         return [*argv, f"--innodb-flush-log-at-trx-commit={1 if self._is_synced else 2}"]
 
     def connect(self, name: str = "") -> Any:

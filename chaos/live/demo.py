@@ -1,6 +1,6 @@
-"""`make demo`: a cluster of three nodes and two workers, told as a story that checks itself.
+"""`make demo`: a narrated, self-checking run of three nodes and two workers.
 
-Each act prints what it proves. The exit code is 0 only if every check held.
+Each act prints what it proves. The exit code is 0 only if every check passed.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class Demo:
 
     async def start_schedules(self) -> None:
         self.story.act("recurring jobs: every 2 s, and a cron expression")
-        # Workers die and stall here, so by default the one or other run would be left out.
+        # Workers die and stall here, so the default overlap policy would skip some runs.
         schedules, together = self.client.schedules, "allow_all"
         every = await schedules.create("beat", every=2, id="every-2s", overlap=together)
         cron = await schedules.create("beat", "* * * * *", id="each-minute", overlap=together)
@@ -166,7 +166,7 @@ class Demo:
         )
 
     async def _holding(self, gate: Path, count: int) -> list[Handle[Any]]:
-        """Jobs that run until the gate is opened, all of them begun."""
+        """Submits jobs that run until the file `gate` exists, and waits until all have started."""
         handles = [await self.submit("held", str(gate)) for _ in range(count)]
 
         async def all_running() -> bool:
@@ -297,7 +297,7 @@ def _clock(moment: datetime | None) -> str:
 
 
 async def run(folder: Path) -> int:
-    """The whole story; returns the exit code."""
+    """Runs all acts and returns the exit code."""
     story = Story()
     shutil.rmtree(folder, ignore_errors=True)
     flags = ["--worker-reconnect-grace-seconds", "1"]
@@ -323,5 +323,5 @@ async def run(folder: Path) -> int:
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.WARNING)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no process is left behind
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up child processes
     sys.exit(asyncio.run(run(Path(sys.argv[1]) if len(sys.argv) > 1 else FOLDER)))

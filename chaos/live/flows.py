@@ -1,9 +1,9 @@
-"""Work of many steps while leaders and workers are killed, and what came of it in numbers:
+"""Runs workflows and other multi-step work while leaders and workers are killed.
 
     python -m chaos.live.flows                      # all of them, at a tenth of their size
     python -m chaos.live.flows --only licences --scale 1
 
-Exit code 1 if one of them did not keep its promise.
+The exit code is 1 if a scenario violates its guarantee.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ ORDER_EVERY_S = 0.6
 
 
 class Stage:
-    """A cluster with two workers, and what they wrote down."""
+    """A cluster with two workers, and the notes that their tasks write."""
 
     def __init__(self, cluster: LocalCluster, client: Client, folder: Path, scale: float) -> None:
         self.cluster = cluster
@@ -57,12 +57,12 @@ class Stage:
         return max(round(full * self.scale), 10)
 
     def notes(self) -> Iterator[list[str]]:
-        """Each begins with the process that wrote it."""
+        """Yields the words of each note. The first word is the writer's process id."""
         for line in (self._folder / "notes").read_text().splitlines():
             yield line.split()
 
     def count(self, word: str) -> Counter[str]:
-        """What was noted behind this word, and how often."""
+        """Counts the notes of this kind by their remaining text."""
         return Counter(" ".join(words[2:]) for words in self.notes() if words[1] == word)
 
     def mend(self) -> None:
@@ -73,7 +73,7 @@ class Stage:
         return await self.cluster.worker(f"w{self._workers}", APP, slots=50)
 
     async def replace(self, worker: Child) -> Child:
-        """Kill -9, and another one comes."""
+        """Kills the worker with SIGKILL and starts another one."""
         await worker.kill()
         self.killed["workers"] += 1
         with (self._folder / "notes").open("a") as file:
@@ -87,7 +87,7 @@ class Stage:
         await self.cluster.start_nodes()
 
     async def completed(self, run: Run, step: str, least: int) -> WorkflowView:
-        """Once so many items have completed."""
+        """Waits until at least `least` items of the step have completed."""
         while True:
             view = await run.view()
             counts = view.step(step).counts
@@ -102,7 +102,7 @@ async def written(condition: Callable[[], bool]) -> None:
 
 
 async def join(stage: Stage) -> tuple[bool, str]:
-    """100,000 thumbnails: the join runs once and counts right."""
+    """100,000 thumbnails: the join runs once and reports the right counts."""
     count = stage.size(100_000)
     bad = sum(number % BAD_OF_PICTURES == 7 for number in range(count))
     worker, _ = await asyncio.gather(stage.worker(), stage.worker())
@@ -120,8 +120,8 @@ async def join(stage: Stage) -> tuple[bool, str]:
 
 
 async def orders(stage: Stage) -> tuple[bool, str]:
-    """1,000 orders in ten minutes, and every few seconds a worker or the leader is killed: every
-    failed one is undone, last step first, and no other."""
+    """1,000 orders in ten minutes, with a worker or the leader killed every few seconds: exactly
+    the failed orders are compensated, last step first."""
     count, chance = stage.size(1_000), random.Random(1)
     workers = [await stage.worker(), await stage.worker()]
     taking = asyncio.create_task(_take_orders(stage.client, count))
@@ -164,8 +164,8 @@ async def _jobs(client: Client, name: str) -> int:
 
 
 async def licences(stage: Stage) -> tuple[bool, str]:
-    """Five licences, 200 jobs, a worker or a leader killed whenever ten have begun: never a sixth
-    holder."""
+    """200 jobs share five licences, with a worker or the leader killed after every ten starts:
+    there are never more than five holders."""
     count = stage.size(200)
     await stage.client.locks.resize("licence", LICENCES)
     worker, _ = await asyncio.gather(stage.worker(), stage.worker())
@@ -193,7 +193,7 @@ async def licences(stage: Stage) -> tuple[bool, str]:
 
 
 async def rows(stage: Stage) -> tuple[bool, str]:
-    """10,000,000 rows in batches of 10,000, interrupted 12 times: one batch is read again each."""
+    """10,000,000 rows in batches of 10,000, with 12 kills: each repeats at most one batch."""
     batches, cuts = stage.size(1_000), max(round(12 * stage.scale), 2)
     worker = await stage.worker()
     job = await stage.client.submit_request(load_rows.job(batches))
@@ -209,7 +209,7 @@ async def rows(stage: Stage) -> tuple[bool, str]:
 
 
 async def bug(stage: Stage) -> tuple[bool, str]:
-    """37 of 5,000 failed: a retry runs those and what follows, and nothing else."""
+    """37 of 5,000 items fail: a retry runs only those items and the steps after them."""
     count = stage.size(5_000)
     await asyncio.gather(stage.worker(), stage.worker())
     run = await friday.submit(count, client=stage.client)
@@ -230,8 +230,8 @@ async def bug(stage: Stage) -> tuple[bool, str]:
 
 
 async def together(stage: Stage) -> tuple[bool, str]:
-    """5,000 jobs that share calls, and as many of which only the latest of each page count; leaders
-    die in the middle of calls: none is lost, and none done twice."""
+    """5,000 batched jobs and 5,000 jobs that are debounced by page, with leaders killed during
+    calls: no job is lost or runs twice."""
     count, parts = stage.size(5_000), 4
     await asyncio.gather(stage.worker(), stage.worker())
     jobs: dict[str, list[Handle[Any]]] = {"index": [], "refresh": []}
@@ -250,7 +250,7 @@ async def together(stage: Stage) -> tuple[bool, str]:
     twice = sum(times > 1 for times in [*indexed.values(), *refreshed.values()])
     lost = sum(number != result for number, result in enumerate(told["index"]))
     lost += count - len(indexed)
-    for number, newest in enumerate(told["refresh"]):  # each page is as new as its job, or newer
+    for number, newest in enumerate(told["refresh"]):  # this job or a newer one must have run
         lost += newest < number or newest % PAGES != number % PAGES or not refreshed[str(newest)]
     text = f"{2 * count} jobs in {stage.count('begin').total()} calls, {lost} lost, {twice} doubled"
     return not lost and not twice, text

@@ -1,8 +1,8 @@
-"""All scenarios in turn, a slice of each, for as long as a night lasts, with one verdict.
+"""Runs a slice of each scenario in turn, for hours, and gives one overall verdict.
 
-Every slice that has ended is a line in a log. Started again with the same log, it goes on where it
-was: what is in there is neither repeated nor forgotten. Of another build it is no evidence, so a
-log of another commit is refused.
+Each finished slice is a line in a log. A restart with the same log resumes the run: logged slices
+count and are not repeated. A log from another commit is refused, because it says nothing about this
+build.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ SHOWN = 10
 
 
 class OtherBuildError(Exception):
-    """The log tells of another commit than this one."""
+    """The log was written by another commit."""
 
 
 class Slice(msgspec.Struct):
-    """One scenario with one seed. `left_out` says why it could not be run here."""
+    """The result of one scenario with one seed. `left_out` says why it could not run here."""
 
     scenario: str
     seed: int
@@ -43,8 +43,8 @@ class Slice(msgspec.Struct):
     reads_judged: int = 0
     registers_given_up: int = 0
     faults: list[str] = msgspec.field(default_factory=list)
-    folder: str = ""  # of data and logs, after a failure
-    commit: str = ""  # as it was before the slice; "" outside of a repository
+    folder: str = ""  # has the data and logs of a failure
+    commit: str = ""  # read before the slice; "" outside a repository
 
 
 Play = Callable[[Scenario, int, float, Path], Awaitable[Verdict]]
@@ -52,7 +52,7 @@ Play = Callable[[Scenario, int, float, Path], Awaitable[Verdict]]
 
 @dataclass
 class Night:
-    """`names` in turn; each round has another seed."""
+    """Runs the scenarios in `names` in turn, with a new seed for each round."""
 
     names: Sequence[str]
     seed: int
@@ -63,14 +63,14 @@ class Night:
     commit_now: Callable[[], str] = commit
 
     def told(self) -> list[Slice]:
-        """What has ended already."""
+        """Returns the finished slices from the log."""
         if not self.log.exists():
             return []
         lines = self.log.read_text().splitlines()
         return [msgspec.json.decode(line, type=Slice) for line in lines if line]
 
     def plan(self) -> Iterator[tuple[str, int]]:
-        """Without end; what the log has is left out."""
+        """Yields (scenario, seed) endlessly, skipping the pairs that are in the log."""
         done = {(each.scenario, each.seed) for each in self.told()}
         seed = self.seed
         while True:
@@ -78,7 +78,7 @@ class Night:
             seed += 1
 
     def run(self, minutes: float) -> list[Slice]:
-        """Until so many minutes of faults are in the log. Raises OtherBuildError."""
+        """Runs slices until the log has `minutes` of them. May raise OtherBuildError."""
         told = self.told()
         self._check_build(told)
         plan = self.plan()
@@ -108,13 +108,13 @@ class Night:
     def _slice(self, name: str, seed: int) -> Slice:
         scenario, place = load(name), self.folder / f"{name}-{seed}"
         print(f"{name}, seed {seed}: {scenario.about}", flush=True)
-        shutil.rmtree(place, ignore_errors=True)  # begun before, and broken off
+        shutil.rmtree(place, ignore_errors=True)  # left by an interrupted run
         try:
             verdict = asyncio.run(self._played(scenario, seed, place))
         except NotPossibleError as error:
             print(f"  left out: {error}", flush=True)
             return Slice(name, seed, 0.0, str(error))
-        except (TimeoutError, RuntimeError) as error:  # before anything was done to it
+        except (TimeoutError, RuntimeError) as error:  # before any fault was injected
             print(f"  did not start: {error}", flush=True)
             return Slice(name, seed, 1.0, faults=[f"start: {error}"], folder=str(place))
         print(verdict, flush=True)
@@ -145,12 +145,12 @@ class Night:
 
 
 def is_clean(told: Sequence[Slice]) -> bool:
-    """Whether something ran, and nothing that ran found a fault."""
+    """Whether at least one slice ran, and none found a violation."""
     return any(not each.left_out for each in told) and not any(each.faults for each in told)
 
 
 def verdict_of(told: Sequence[Slice]) -> str:
-    """One page for all of it; its last line begins with CLEAN, FAILED or NOTHING RAN."""
+    """Summarizes all slices. The last line starts with CLEAN, FAILED or NOTHING RAN."""
     strikes: Counter[str] = Counter()
     for each in told:
         strikes.update(each.strikes)

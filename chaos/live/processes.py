@@ -1,7 +1,7 @@
 """A cluster of real processes on loopback: nodes and workers that can be killed and restarted.
 
-Used by the demo, the end-to-end tests and the benchmarks. Every process is ended by the id that was
-started here, nothing broader.
+The demo, the end-to-end tests and the benchmarks use it. It signals only the process ids that it
+started.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def shown_key() -> dict[str, str]:
-    """What requests show to a cluster that asks for keys."""
+    """Returns the Authorization header for QUORATE_KEY, if that is set."""
     key = os.environ.get("QUORATE_KEY")
     return {"Authorization": f"Bearer {key}"} if key else {}
 
@@ -110,8 +110,8 @@ async def execute(argv: Sequence[str], log_path: Path, env: Mapping[str, str]) -
 
 
 class Child(children.Child):
-    """Of this checkout. In this session: Linux shares a busy machine's cores between sessions
-    first, and measurements are not to depend on how many there are."""
+    """A process that runs this checkout, in the caller's process session. Linux divides CPU time
+    between sessions first, so new sessions would distort measurements on a busy machine."""
 
     launch: Launch = staticmethod(execute)
 
@@ -124,8 +124,8 @@ class Child(children.Child):
 
 @dataclass(frozen=True)
 class NodeAddress:
-    """Where a node runs: two addresses, what must stand before its command, and the Raft address
-    that the others use, where that is another; the same for HTTP."""
+    """A node's Raft and HTTP addresses, the prefix of its command line, and the addresses that it
+    advertises if those differ."""
 
     raft: str
     http: str
@@ -168,8 +168,8 @@ class NodeChild(Child):
 
 
 class LocalCluster:
-    """Nodes and workers under one folder. Use as an async context manager, whose end is kill -9:
-    whoever wants to see how processes end by themselves stops them before."""
+    """Nodes and workers under one folder. Use it as an async context manager, which kills all
+    processes with SIGKILL on exit. To test a clean shutdown, call `stop` first."""
 
     def __init__(
         self,
@@ -183,9 +183,9 @@ class LocalCluster:
         logs: Path | None = None,
         launch: Launch | None = None,
     ) -> None:
-        """`places` for nodes that are not on loopback; `program` for nodes that are embedded;
-        `logs` for a folder of their own, where the disk under the data may be full; `launch` for
-        another way to start processes."""
+        """`places` overrides the loopback addresses, `program` replaces `node.py`, and `launch`
+        changes how processes start. `logs` is a separate log folder, for tests that fill the disk.
+        """
         places = places or loopback_places(nodes, http_ports)
         rafts = [place.advertise or place.raft for place in places]
         self.folder = folder
@@ -223,7 +223,7 @@ class LocalCluster:
         await self.ready(START_S)
 
     async def stop(self) -> None:
-        """End everything: workers first, so that they can say goodbye."""
+        """Stops all processes cleanly: workers first, so that they can deregister."""
         await stop_all(self.workers)
         await stop_all(self.nodes)
         await self._hang_up()
@@ -290,7 +290,7 @@ class LocalCluster:
             return response.status, await response.json() if is_json else body.decode()
 
     async def get(self, path: str, node: NodeChild | None = None) -> Any:
-        """The decoded answer, retried over all running nodes until one says 200."""
+        """Returns the decoded body, trying the running nodes until one responds with 200."""
         deadline = time.monotonic() + 20.0
         problem: object = None
         while time.monotonic() < deadline:
@@ -307,12 +307,12 @@ class LocalCluster:
         raise RuntimeError(f"GET {path} did not answer 200: {problem}")
 
     async def jobs(self) -> dict[str, int]:
-        """How many there are, by status."""
+        """Returns the number of jobs by status."""
         counts: dict[str, int] = (await self.get("/v1/stats"))["jobs_by_status"]
         return counts
 
     async def finished(self, timeout_s: float) -> dict[str, int]:
-        """Waits until no job is left to run; how many there are then."""
+        """Waits until no job is pending or running, and returns the counts by status."""
         counts: dict[str, int] = {}
 
         async def ended() -> bool:
@@ -338,7 +338,7 @@ class LocalCluster:
         return status == 200
 
     async def leader(self, timeout_s: float = START_S, but: NodeChild | None = None) -> NodeChild:
-        """The node that says it leads, asked of all that run; `but` is not asked."""
+        """Waits until a running node other than `but` reports that it leads, and returns it."""
         found: list[NodeChild] = []
 
         async def known() -> bool:

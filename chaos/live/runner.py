@@ -29,11 +29,11 @@ from chaos.live.scenario import Scenario
 # Small journals, so that snapshots are taken, sent and installed all the time.
 FLAGS = ["--snapshot-journal-mb", "1", "--worker-ttl-seconds", "3"]
 FLAGS += ["--worker-reconnect-grace-seconds", "1"]
-RECOVER_S = 60.0  # seconds on a quiet machine
+RECOVER_S = 60.0  # a timeout; recovery takes seconds on an idle machine
 END_S = 120.0
-PADDING = "." * 150  # enough log for snapshots at the smallest limit
-PROGRESS_JOBS = 5  # acknowledged after each fault before the next one may come
-FAULTS_SHOWN = 5  # of each rule
+PADDING = "." * 150  # fills the journal fast enough to trigger snapshots
+PROGRESS_JOBS = 5  # jobs that must be acknowledged between two faults
+FAULTS_SHOWN = 5  # per rule
 
 
 @dataclass
@@ -83,7 +83,7 @@ class Run:
         self._versions = Versions(asker, seed)
         self._stop, self._gate = asyncio.Event(), asyncio.Event()
         self._clients: list[asyncio.Task[None]] = []
-        self._owed_until_ms = 0  # by schedules
+        self._owed_until_ms = 0  # schedules must account for occurrences up to here
         self.verdict = Verdict(scenario.name, seed)
 
     async def run(self, seconds: float, runs_file: Path, faults_max: float = inf) -> None:
@@ -122,7 +122,7 @@ class Run:
     # -- faults ----------------------------------------------------------------------------------
 
     async def _strike(self) -> None:
-        """One fault, and what must be so after it: jobs are acknowledged again."""
+        """Injects one fault, and waits until jobs are acknowledged again."""
         await asyncio.sleep(self._place.rng.uniform(*self._scenario.calm_s))
         fault, seconds = self._scenario.draw(self._place.rng)
         print(f"  {fault} for {seconds:.1f} s", flush=True)
@@ -140,7 +140,7 @@ class Run:
         self._versions.check_retired()
 
     def _check_clients(self) -> None:
-        """Raises what a client raised, which is a finding or a bug of the harness."""
+        """Re-raises a client's exception, which is a violation or a bug in the harness."""
         for client in self._clients:
             if client.done():
                 client.result()
@@ -148,17 +148,17 @@ class Run:
     # -- the end ---------------------------------------------------------------------------------
 
     async def _rest(self) -> None:
-        """No more load; every job ends."""
+        """Stops the load, and waits until all jobs have ended and the replicas agree."""
         await self._cluster.ready(RECOVER_S)
         await self._end_load()
         self._owed_until_ms = time.time_ns() // 1_000_000
-        # A new leader has what was due before it to catch up on; a pause would drop it.
+        # A new leader must first catch up on due occurrences, which a pause would drop.
         with suppress(TimeoutError):
             await self._cluster.until(
                 partial(is_decided, self._cluster, self._owed_until_ms), "schedules", RECOVER_S
             )
         await recurring.pause(self._asker)
-        # What does not end is for the judge, who knows more of it.
+        # The judge reports unfinished jobs in more detail than a timeout would.
         with suppress(TimeoutError):
             await self._cluster.finished(END_S)
         await equal_digests(self._cluster)
@@ -207,8 +207,7 @@ async def run(
     mutant: str = "",
     faults_max: float = inf,
 ) -> Verdict:
-    """A whole scenario in `folder`, from the first process to the last. It ends after so many
-    seconds or faults."""
+    """Runs a whole scenario in `folder`, for `seconds` or until `faults_max` faults."""
     bound_s = scenario.cluster.clock_bound_s
     flags = [*FLAGS, *(["--clock-jump-seconds", str(bound_s)] if bound_s else [])]
     env = {MUTANT_VARIABLE: mutant}

@@ -1,4 +1,4 @@
-"""A scenario is a short file: which cluster, how much load, which faults how often and how long."""
+"""Loads scenario files, which define the cluster, the load, and the faults and their durations."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ FOLDER = Path(__file__).with_name("scenarios")
 
 
 class ClusterPart(Struct, forbid_unknown_fields=True):
-    """`wires`: nodes talk through proxies that can cut; `segment`: each has a network namespace,
-    and cables that can be pulled; `clock_bound_s`: the jump of a clock that is believed; `disk_mb`:
-    all data is on a file system of that size, which can be filled; `latecomers`: so many workers
-    that report results of jobs that they lost long ago (see programs/late_worker.py)."""
+    """`wires` puts proxies between the nodes, and `segment` gives each a network namespace.
+    `clock_bound_s` is the largest clock jump that nodes accept. `disk_mb` puts all data on a file
+    system of that size. `latecomers` counts the workers from programs/late_worker.py."""
 
     nodes: int = 3
     workers: int = 2
@@ -25,12 +24,12 @@ class ClusterPart(Struct, forbid_unknown_fields=True):
     clock_bound_s: float = 0.0
     disk_mb: int = 0
     latecomers: int = 0
-    protocols: tuple[str, ...] = ("stream", "poll")  # of workers, in turn
+    protocols: tuple[str, ...] = ("stream", "poll")  # assigned to workers in turn
 
 
 class LoadPart(Struct, forbid_unknown_fields=True):
-    """Clients of jobs, of registers, and of registers with versions. `think_s`: the longest pause
-    of the first between two requests."""
+    """The numbers of clients for jobs, registers and versioned registers. `think_s` is a job
+    client's longest pause between two requests."""
 
     clients: int = 3
     registers: int = 2
@@ -39,7 +38,7 @@ class LoadPart(Struct, forbid_unknown_fields=True):
 
 
 class FaultPart(Struct, forbid_unknown_fields=True):
-    """`weight` beside the others; `seconds`: shortest and longest."""
+    """`weight` is the fault's relative frequency, and `seconds` the range of its duration."""
 
     name: str
     weight: int = 1
@@ -52,8 +51,8 @@ class Scenario(Struct, forbid_unknown_fields=True):
     calm_s: tuple[float, float] = (0.2, 1.0)  # between two faults
     cluster: ClusterPart = field(default_factory=ClusterPart)
     load: LoadPart = field(default_factory=LoadPart)
-    excused: list[str] = field(default_factory=list)  # in alarms of the logs: a fault ordered them
-    counted: list[str] = field(default_factory=list)  # errors of consensus, for the same reason
+    excused: list[str] = field(default_factory=list)  # texts of log errors that the faults cause
+    counted: list[str] = field(default_factory=list)  # consensus errors that the faults cause
     name: str = ""
 
     def draw(self, rng: Random) -> tuple[str, float]:
@@ -67,7 +66,7 @@ def names() -> list[str]:
 
 
 def load(name: str) -> Scenario:
-    """Raises ValueError for a name or a file that is not one."""
+    """Raises ValueError for an unknown name or an invalid file."""
     if name not in names():
         raise ValueError(f"no scenario {name!r}; there are {', '.join(names())}")
     told = tomllib.loads((FOLDER / f"{name}.toml").read_text())

@@ -1,10 +1,11 @@
-"""A small shop whose payments come by webhook, from a sender that repeats, delays and reorders
-them, while the leader is killed again and again.
+"""Simulates a shop that receives duplicated, delayed and reordered payment webhooks, while the
+leader is killed repeatedly.
 
     python -m chaos.live.shop --payments 100000 --kill-every 60
 
-Afterwards each payment is booked once, those of a customer one after the other, in the order in
-which the cluster took them, and each page is indexed in its last version. Exit code 1 if not.
+Each payment must be processed once, and a customer's payments one at a time, in the order in which
+the cluster accepted them. Each page must be indexed in its last version. Otherwise the exit code is
+1.
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ from chaos.live.processes import LocalCluster
 
 SECRET = "what only the sender knows"
 APP = "chaos.live.programs.shop_tasks:app"
-CUSTOMERS, PAGES, VERSIONS_PART = 500, 100, 20  # a version for so many payments
+CUSTOMERS, PAGES, VERSIONS_PART = 500, 100, 20  # one page edit per 20 payments
 SENDERS, EDITORS = 32, 8
-REPEATED = 0.2  # of all deliveries, though they were taken
-REORDERED = 1_000  # payments among which one may come at any place
+REPEATED = 0.2  # the share of accepted deliveries that are sent again
+REORDERED = 1_000  # payments are shuffled within groups of this size
 WORKERS, SLOTS = 2, 50
 
 
@@ -52,7 +53,7 @@ class Shop:
             yield from self._rng.sample(some, len(some))
 
     async def _until_taken(self, web: aiohttp.ClientSession, path: str, body: Any) -> None:
-        """As senders do: signed anew each time, to whichever node the balancer chooses."""
+        """Retries a delivery until it is accepted, with a new signature and a random node."""
         raw = json.dumps(body).encode()
         key = f"{path} {body.get('payload', {}).get('version')}"
         while True:
@@ -101,7 +102,7 @@ async def kill_leaders(cluster: LocalCluster, every_s: float) -> None:
 
 
 def differences(book: Path, payments: int, versions: dict[str, int]) -> list[str]:
-    """What should not be."""
+    """Checks the tasks' log, and returns the violations."""
     runs: dict[str, list[tuple[str, str, int]]] = defaultdict(list)
     jobs: dict[str, set[str]] = defaultdict(set)
     indexed: dict[str, int] = {}

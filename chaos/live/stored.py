@@ -1,10 +1,10 @@
-"""Large payloads and results in a store, whose workers are killed between upload and completion.
+"""Stores large payloads and results while workers are killed between upload and completion.
 
     python -m chaos.live.stored --results 500 --megabytes 20 --kills 50
 
-Every result has to be right, no job may have a record without its file, and once the cluster has
-forgotten the jobs the store has to be empty, but for the payload of a job that still waits. The log
-must hold less than a KiB of each. Exit code 1 if not.
+Every result must be correct, and no job may refer to a missing file. Once the cluster has deleted
+the finished jobs, the store may hold only the payload of one waiting job. The Raft log must grow by
+at most 1 KiB per result. Otherwise the exit code is 1.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ WORKER = [sys.executable, "-m", "chaos.live.programs.dying_worker"]
 WORKERS, SLOTS = 3, 4
 PAYLOAD_BYTES = 1_000_000
 READERS = 4  # results that are read at the same time
-LOG_BYTES_MAX = 1 << 10  # of each result
+LOG_BYTES_MAX = 1 << 10  # per result
 DAY_S = 86_400
-FORGOTTEN_S = 300.0  # beyond the time for which jobs are kept: nodes look each minute, workers too
+FORGOTTEN_S = 300.0  # beyond the retention period; nodes and workers clean up once a minute
 LOOK_S = 2.0
 WAITING_FILES = 2
 _WRITTEN = re.compile(r"^quorate_\w*journal_bytes_written\w* ([0-9.e+]+)$", re.MULTILINE)
 
 
 class Stage:
-    """A cluster, a store, and what was seen of both."""
+    """A cluster, its store of large outputs, and the violations found so far."""
 
     def __init__(self, cluster: LocalCluster, client: Client, folder: Path) -> None:
         self.store, self.deaths = folder / "store", folder / "deaths"
@@ -64,7 +64,7 @@ class Stage:
                     workers[place] = await self.worker()
 
     async def log_bytes(self) -> float:
-        """That the leader has written."""
+        """Returns the number of bytes that the leader has written to its journal."""
         _, text = await self._cluster.request("GET", "/metrics", await self._cluster.leader())
         (written,) = _WRITTEN.findall(text)
         return float(written)
@@ -73,7 +73,7 @@ class Stage:
         return {path.name for path in self.store.iterdir()} if self.store.exists() else set()
 
     async def look(self) -> int:
-        """Whether each record has its files; how many records there are."""
+        """Records a violation for each missing file of a job, and returns the number of jobs."""
         count = 0
         async for job in self._client.jobs.iterate(name="grow"):
             count += 1
@@ -85,7 +85,7 @@ class Stage:
         return count
 
     async def is_clean(self) -> bool:
-        """Whether all is gone but the payload of the job that waits, and its mark."""
+        """Whether only the waiting job's payload and its marker file remain."""
         return len(self.files()) <= WAITING_FILES
 
     async def is_known(self, job_id: str) -> bool:
@@ -108,7 +108,7 @@ def _references(value: Any) -> list[str]:
 
 
 async def _run(stage: Stage, client: Client, results: int, size: int) -> float:
-    """How many bytes the log has grown by for each result."""
+    """Runs the jobs, checks their results, and returns the log's growth in bytes per result."""
     turns = asyncio.Semaphore(READERS)
 
     async def check(job: Handle[Any], number: int) -> None:
@@ -130,7 +130,7 @@ async def _run(stage: Stage, client: Client, results: int, size: int) -> float:
 
 
 async def play(results: int, size: int, kills: int, kept_s: float, folder: Path) -> list[str]:
-    """What went wrong."""
+    """Runs the test and returns the violations."""
     flags = ["--history-retention-days", f"{kept_s / DAY_S:.6f}", "--worker-ttl-seconds", "3"]
     (folder / "deaths").mkdir()
     for number in range(kills):

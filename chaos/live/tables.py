@@ -1,10 +1,11 @@
-"""A load of a table is killed at random points, until all rows are there: none missing, none twice.
+"""Kills a table load at random points, and checks that no row is missing or duplicated.
 
     python -m chaos.live.tables --rows 10000000 --kills 20
     python -m chaos.live.tables --target postgresql --rows 1000000
 
-Each attempt is a process of its own, and ends by kill -9 somewhere in a batch. Afterwards both
-sides must have equal counts and checksums. Exit code 1 after a difference, whose folder is kept.
+Each attempt is a separate process, which is killed with SIGKILL during a batch. In the end, source
+and target must have equal counts and checksums. Otherwise the exit code is 1 and the folder is
+kept.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ SECONDS_OF = {
 
 
 def make_source(path: Path, rows: int) -> str:
-    """Ids with gaps, as deleted orders leave them."""
+    """Creates the source table and returns its URL. The ids have gaps, as after deletions."""
     with closing(sqlite3.connect(path)) as database:
         database.execute(
             "CREATE TABLE orders (id INTEGER PRIMARY KEY, customer TEXT NOT NULL, "
@@ -56,7 +57,7 @@ def make_source(path: Path, rows: int) -> str:
 
 
 def sums(address: str) -> tuple[int, ...]:
-    """Count, different ids, and a sum that each value of each row has a part in."""
+    """Returns the row count, the number of distinct ids, and a checksum over all values."""
     store = open_store(address)
     try:
         ((rows, ids, mixed),) = store.ask(
@@ -70,8 +71,8 @@ def sums(address: str) -> tuple[int, ...]:
 
 
 class Telling(Port):
-    """Prints which part of all rows is loaded, and waits for a byte on standard input. So the load
-    cannot finish while the process that is about to kill it is stalled."""
+    """Prints the fraction of rows loaded, and then waits for a byte on stdin. So the load cannot
+    finish while the process that is about to kill it is stalled."""
 
     def __init__(self, last: int) -> None:
         self._first, self._last = 0, last
@@ -89,7 +90,7 @@ class Telling(Port):
 
 
 def plant(mutant: str) -> None:
-    """The cursor commits before its rows, as in a load that keeps it elsewhere."""
+    """Plants a bug: the cursor is committed before its rows, as if it were stored separately."""
     if mutant != "cursor-apart":
         return
     hold = writing.Target._check_holder
@@ -103,7 +104,7 @@ def plant(mutant: str) -> None:
 
 
 def attempt(source: str, target: str, rows: int, batch: int, mutant: str) -> None:
-    """What runs in each process: a load as in a job."""
+    """Runs one attempt of the load in this process, with a job's context."""
     plant(mutant)
     context = Context(1, 1, "load", port=Telling(rows * 3))
     CURRENT.set(lambda: context)
@@ -120,7 +121,7 @@ def target_of(kind: str, folder: Path) -> Iterator[str]:
 
 
 def run(source: str, target: str, args: argparse.Namespace) -> int:
-    """How many were killed."""
+    """Restarts the load until it finishes, and returns how many attempts were killed."""
     rng = Random(args.seed)
     points, killed = sorted(rng.uniform(0, 0.95) for _ in range(args.kills)), 0
     argv = [sys.executable, "-m", "chaos.live.tables", "--mutant", args.mutant]
@@ -134,7 +135,7 @@ def run(source: str, target: str, args: argparse.Namespace) -> int:
             for line in process.stdout:
                 os.write(process.stdin.fileno(), b".")
                 now = time.monotonic()
-                is_first = told_at == 0.0  # of this process, which took time to start
+                is_first = told_at == 0.0  # its interval would include the startup
                 pause_s, told_at = now - told_at, now
                 if not is_first and killed < len(points) and float(line) >= points[killed]:
                     time.sleep(rng.uniform(0, pause_s))  # somewhere in the next batch

@@ -1,11 +1,12 @@
-"""A month of deploys against real nodes: how many versions of templates it leaves, and what a start
-costs the cluster when nothing has changed:
+"""Simulates a month of deploys against real nodes. It measures how many template versions result,
+and what a worker start without changes costs the cluster.
 
     python -m chaos.live.templates                                 # a fifth of the workers
     python -m chaos.live.templates --workers 50 --starts 300
 
-Every start declares all templates anew, in another order, also of the keys inside of them. Exit
-code 1 unless there are as many versions as real changes.
+Every start declares all templates again, with the templates and their keys in a different order.
+The exit code is 1 unless each real change causes one activation, and nothing else creates a
+version.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ TEMPLATES, CHANGES = 200, 40
 
 
 def cpu_seconds(pid: int) -> float:
-    """What a process has used until now."""
+    """Returns the CPU time that the process has used so far."""
     fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def release(priorities: list[int], chance: random.Random) -> Scheduler:
-    """The application as one start of it has it."""
+    """Builds the application for one start, with its declarations in random order."""
     app = Scheduler()
     app.name = "shop:app"
     numbers = chance.sample(range(len(priorities)), len(priorities))
@@ -52,7 +53,7 @@ def release(priorities: list[int], chance: random.Random) -> Scheduler:
 
 
 async def deploys(cluster: LocalCluster, client: Client, workers: int, starts: int) -> bool:
-    """A change now and then, and all workers at once at each start."""
+    """Starts all workers repeatedly, with an occasional change. Returns whether the check held."""
     chance = random.Random(1)
     priorities = [5] * TEMPLATES
     changed_at = {*chance.sample(range(1, starts), min(CHANGES, starts // 4))}
@@ -63,7 +64,7 @@ async def deploys(cluster: LocalCluster, client: Client, workers: int, starts: i
             priorities[number] = priorities[number] % 9 + 1
         app = release(priorities, chance)
         for template in app.templates.values():
-            _ = template.digest  # which each worker does by itself, and not the cluster
+            _ = template.digest  # computed beforehand, because it is the worker's cost
         leader = await cluster.leader()
         before = cpu_seconds(leader.pid)
 

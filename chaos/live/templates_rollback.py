@@ -1,10 +1,10 @@
-"""A bad release is taken back while 20,000 jobs wait and 400 have failed. In the middle of it the
-leader is killed:
+"""Rolls back a bad template version while 20,000 jobs wait and 400 have failed, and kills the
+leader during the rollback.
 
     python -m chaos.live.templates_rollback
     python -m chaos.live.templates_rollback --jobs 2000 --failed 40 --calm
 
-Exit code 1 if a job was lost, ran twice or was of both versions, or if the bad version went on.
+The exit code is 1 if a job is lost, runs twice or runs both versions, or if the bad one continues.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from quorate.wire.templates import ActivatedTemplate
 APP = "chaos.live.programs.report_tasks:app"
 PATIENCE_S = 600.0
 AT_ONCE = 100
-START_S = 1.0  # from the answer on, none of the bad release begins after so long
+START_S = 1.0  # no job of the bad version may start this long after the response
 NAME = "report"
 PARAMETERS = {"number": {"type": "integer"}}
 
@@ -47,7 +47,7 @@ async def submit_all(client: Client, count: int) -> None:
 
 
 async def take_back(cluster: LocalCluster, client: Client, *, calm: bool) -> ActivatedTemplate:
-    """One command; the client repeats it by itself when its leader dies."""
+    """Rolls back with one request, which the client retries when the leader is killed."""
     undo = client.templates.activate(
         NAME, 1, reason="fails since nine", pending=True, replay_failed=True, if_version=2
     )
@@ -61,7 +61,7 @@ async def take_back(cluster: LocalCluster, client: Client, *, calm: bool) -> Act
 
 
 def judge(notes: list[list[str]], jobs: int, failed: int, answered_s: float) -> list[str]:
-    """What is wrong."""
+    """Checks the tasks' notes, and returns the violations."""
     good = Counter(int(number) for name, number, _ in notes if name == "good")
     bad = Counter(int(number) for name, number, _ in notes if name == "bad")
     late = sum(name == "bad" and float(at) > answered_s + START_S for name, _, at in notes)

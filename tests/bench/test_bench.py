@@ -1,4 +1,4 @@
-"""The benchmark's own tools: rows exist, figures are judged and shared out as they should be."""
+"""Tests the benchmark tools: rows, targets, the report page, profiles and CPU accounting."""
 
 import asyncio
 import importlib
@@ -21,9 +21,9 @@ from bench.usage import usage_of
 from cluster.consensus.snapshots.snapshotter import LEADER_INTERVAL_FACTOR
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
-OUTAGE = 300, 20, 5  # jobs, so many at a time, failures that open the breaker
+OUTAGE = 300, 20, 5  # jobs, slots, and failures that open the circuit breaker
 NO_SESSION: Any = None
-BYTES_PER_JOB = 102  # of the journal, as row P1 says
+BYTES_PER_JOB = 102  # journal bytes, as measured by row P1
 
 PAGE = f"""# Performance
 
@@ -41,12 +41,12 @@ def test_every_row_can_be_measured(module: str) -> None:
     assert callable(importlib.import_module(f"bench.rows.{module}").measure)
 
 
-def test_every_target_stands_in_the_page() -> None:
+def test_every_target_has_a_row_in_the_page() -> None:
     rows = report.table(report.PAGE.read_text(encoding="utf-8"))
     assert [row for row in TARGETS if f"| {row} |" not in rows] == []
 
 
-def test_a_service_that_is_down_is_left_alone_and_no_job_pays_for_it() -> None:
+def test_circuit_breaker_spares_a_failed_service_and_all_jobs_complete() -> None:
     jobs, slots, breaker = OUTAGE
     met = run_virtual(policy.outage(jobs, slots, 600, breaker))
     assert met.holds(*OUTAGE), met
@@ -85,7 +85,7 @@ def test_an_idle_cluster_is_judged_by_its_worst_node() -> None:
     assert TARGETS["P10"].reached([idle]) == "no"
 
 
-def test_figures_of_small_runs_do_not_get_into_the_page(
+def test_fill_is_refused_below_full_scale(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.argv", ["bench", "--rows", "P3", "--fill"])
@@ -102,11 +102,11 @@ def test_the_leader_begins_a_snapshot_well_before_the_end(jobs: int) -> None:
     assert 0.4 * jobs < needed < 0.8 * jobs
 
 
-def test_of_variants_that_took_turns_the_median_is_shown() -> None:
+def test_middle_picks_the_median_of_the_runs() -> None:
     assert middle([30.0, 10.0, 20.0], lambda rate: rate) == 20.0
 
 
-async def test_a_load_tells_what_was_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_background_load_counts_accepted_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     posted = asyncio.Event()
 
     async def post(*_: object) -> None:
@@ -119,7 +119,7 @@ async def test_a_load_tells_what_was_accepted(monkeypatch: pytest.MonkeyPatch) -
     assert str(load).endswith(" jobs/s")
 
 
-async def test_a_refused_batch_ends_what_is_measured_beside_it(
+async def test_a_refused_background_batch_aborts_the_measurement(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def refuse(*_: object) -> None:
@@ -132,7 +132,7 @@ async def test_a_refused_batch_ends_what_is_measured_beside_it(
     assert caught.group_contains(RuntimeError, match="429")
 
 
-def test_one_of_two_bounds_is_reached_in_part() -> None:
+def test_a_target_with_one_of_two_bounds_met_is_reached_in_part() -> None:
     target = Target((Bound("p50", 2), Bound("p99", 6)))
     result = Result("P4", "latency", {"p50": "1.95 ms", "p99": "7.10 ms"}, "")
     assert target.reached([result]) == "in part"
@@ -143,7 +143,7 @@ def test_results_without_the_judged_figure_are_left_out() -> None:
     assert TARGETS["P2"].of([other, end_to_end("1 jobs/s")], "P2") == [end_to_end("1 jobs/s")]
 
 
-def test_numbers_are_read_as_people_write_them() -> None:
+def test_numbers_are_parsed_with_separators_and_units() -> None:
     assert number("1,234.5 jobs/s") == 1234.5
     with pytest.raises(ValueError, match="no number"):
         number("fast")
@@ -157,7 +157,7 @@ def test_percentiles_keep_three_digits() -> None:
     assert latencies.at_ms(100) == pytest.approx(1000.0, rel=1e-3)
 
 
-def test_a_sample_belongs_to_the_command_it_is_spent_for() -> None:
+def test_profile_samples_are_grouped_by_their_stack() -> None:
     loop = "run (asyncio/runners.py:190)"
     applying = [loop, "complete_jobs (cluster/machine/jobs/assign_and_complete.py:9)"]
     assert (
@@ -172,7 +172,7 @@ def test_a_sample_belongs_to_the_command_it_is_spent_for() -> None:
     assert group_of(["main (somewhere.py:1)"]) == "elsewhere"
 
 
-def test_waiting_for_the_disk_is_no_work() -> None:
+def test_profile_shares_exclude_waiting_for_the_disk() -> None:
     samples = "\n".join(
         [
             "main (a.py:1);Link.send (cluster/consensus/network/peer_connection.py:9) 30",
@@ -194,18 +194,18 @@ def test_cpu_time_of_this_process_grows_while_it_works() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="needs Linux's /proc")
-def test_a_child_that_has_ended_is_counted() -> None:
+def test_cpu_time_includes_children_that_have_exited() -> None:
     import os
     import subprocess
     import sys
 
     before = usage_of(os.getpid())
-    while not (usage_of(os.getpid()) - before).children_cpu_s:  # in hundredths of a second
+    while not (usage_of(os.getpid()) - before).children_cpu_s:  # counted in 10 ms ticks
         subprocess.run([sys.executable, "-c", "sum(range(3_000_000))"], check=True)
     assert (usage_of(os.getpid()) - before).cpu_s > 0
 
 
-def test_a_run_says_what_the_machine_was_like_and_what_its_host_took() -> None:
+def test_machine_report_shows_speed_sync_latency_and_steal_time() -> None:
     before = Weather(50.0, 0.1, 0.4, {"user": 100, "idle": 100, "steal": 0})
     after = Weather(90.0, 0.2, 7.0, {"user": 150, "idle": 125, "steal": 25})
     text = machine.between(before, after)
@@ -213,6 +213,6 @@ def test_a_run_says_what_the_machine_was_like_and_what_its_host_took() -> None:
     assert "25.0% of the CPU time" in text
 
 
-def test_the_machine_is_asked(tmp_path: Path) -> None:
+def test_machine_probe_measures_loop_and_sync_times(tmp_path: Path) -> None:
     seen = machine.weather(tmp_path)
     assert seen.loop_ms > 0 and 0 < seen.sync_p50_ms <= seen.sync_p99_ms

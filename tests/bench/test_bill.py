@@ -1,4 +1,4 @@
-"""The bill of a week at its full size; how long it takes is for `python -m bench.bill` to say."""
+"""Tests the totals of a week's bill at full size. `python -m bench.bill` measures its speed."""
 
 from __future__ import annotations
 

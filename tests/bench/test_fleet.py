@@ -1,4 +1,4 @@
-"""The simulated workers of row P11 speak with a leader as it is today."""
+"""Tests that the simulated workers of row P11 still work with the current leader."""
 
 from __future__ import annotations
 

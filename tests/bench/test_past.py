@@ -1,4 +1,4 @@
-"""The history that a benchmark writes has the form of a node's own."""
+"""Tests that a node's store can read the job history that the benchmarks generate."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from bench import past
 from cluster.history.sqlite_store import Store
 
 
-def test_jobs_that_come_again_do_so_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_chunks_get_later_times(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(past, "MADE", 2)
     past.write(tmp_path / "history.sqlite", 9_000, 1_795_000_000_000)
     store = Store(tmp_path / "history.sqlite")

@@ -1,4 +1,4 @@
-"""The comparison with other queues: its ledger, its ratios and its protocol, without any peer."""
+"""Tests the comparison with other queues (ledger, ratios, protocol) without running any peer."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def _no_server_is_asked_for_its_release(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(servers, "release", lambda kind: "7.0")
 
 
-def test_a_run_without_faults_says_so() -> None:
+def test_a_correct_run_reports_no_faults() -> None:
     faults = check(range(3), [(2, 30), (0, 10), (1, 20)])
     assert not faults
     assert str(faults) == "none"
@@ -94,7 +94,7 @@ def test_a_run_without_faults_says_so() -> None:
         ([(0, 10), (0, 20), (7, 40)], "2 lost, 1 doubled, 1 unknown"),
     ],
 )
-def test_a_fault_is_found(ran: list[tuple[int, int]], words: str) -> None:
+def test_lost_doubled_and_unknown_jobs_are_reported(ran: list[tuple[int, int]], words: str) -> None:
     assert str(check(range(3), ran)) == words
 
 

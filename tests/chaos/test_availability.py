@@ -1,4 +1,4 @@
-"""Figures of availability: silences, outcomes, table and plot; a load that keeps its pace."""
+"""Tests the availability measurement: outages, job outcomes, the table, the plot and the load."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from quorate.contrib.drill.worker_attempt_log import Run
     ("moments_s", "expected_ms"),
     [
         ([9.0, 10.5, 11.0, 13.0, 14.5], 2_000),
-        ([10.0, 14.0], 4_000),  # those at the very borders are outside
+        ([10.0, 14.0], 4_000),  # events exactly on the bounds do not count
         ([], 4_000),
         ([9.0, 12.9, 15.0], 2_900),
         ([11.0, 12.0, 12.5], 1_500),  # and then nothing until the end
     ],
 )
-def test_the_longest_silence_in_a_window(moments_s: list[float], expected_ms: float) -> None:
+def test_silence_is_the_longest_gap(moments_s: list[float], expected_ms: float) -> None:
     assert silence_ms(moments_s, 10.0, 14.0) == pytest.approx(expected_ms)
 
 
-def test_quantiles_are_of_the_nearest_rank() -> None:
+def test_quantiles_use_the_nearest_rank() -> None:
     values = [float(n) for n in range(30, 0, -1)]
     assert [quantile(values, share) for share in (0.5, 0.9, 0.99)] == [15, 27, 30]
     assert quantile([7.0], 0.5) == 7
@@ -51,12 +51,12 @@ def ran(job_id: str, attempt: int = 1, outcome: str = "completes") -> Run:
         (["1", "2"], [ran("1"), ran("2", outcome="")], 2, (1, 0, 0)),
         (["1", "2"], [ran("1"), ran("2")], 1, (1, 0, 0)),
         (["1", "1"], [ran("1")], 2, (0, 1, 0)),  # two requests, one job
-        (["1"], [ran("1"), ran("2")], 2, (0, 1, 0)),  # a job that nobody was told of
+        (["1"], [ran("1"), ran("2")], 2, (0, 1, 0)),  # an unacknowledged job
         (["1"], [ran("1"), ran("1")], 1, (0, 1, 1)),  # one attempt, two runs
-        (["1"], [ran("1"), ran("1", 2)], 1, (0, 0, 1)),  # at least once, and said so
+        (["1"], [ran("1"), ran("1", 2)], 1, (0, 0, 1)),  # a rerun, as a new attempt
     ],
 )
-def test_what_became_of_the_jobs(
+def test_outcome_counts_lost_doubled_and_rerun_jobs(
     ids: list[str], runs: list[Run], completed: int, expected: tuple[int, int, int]
 ) -> None:
     answers = [Submission(Window(1), job_id, ("x",), ((job_id,),)) for job_id in ids]
@@ -75,7 +75,7 @@ ENOUGH = 300  # requests
 TOLD = [measured("leader-kill", 100, 200, 1_500), measured("leader-deaf", 40, 50, 60)]
 
 
-def test_the_table_tells_quantiles_and_outcome() -> None:
+def test_the_table_shows_quantiles_and_job_counts() -> None:
     head, line, first, second = table(TOLD).splitlines()
     assert head.count("|") == line.count("|") == first.count("|")
     cells = [cell.strip() for cell in first.strip("|").split("|")]
@@ -137,7 +137,7 @@ class Flaky(Asker):
         return Answer(201, "", {"ids": [job["payload"] for job in body]})
 
 
-async def test_a_load_repeats_what_got_no_answer_elsewhere_and_stops_with_all_answered() -> None:
+async def test_the_load_retries_at_another_node_until_all_requests_are_answered() -> None:
     asker = Flaky()
     made = load.Load(asker, rate=20_000.0)
     made.start()
@@ -158,7 +158,7 @@ async def test_a_load_repeats_what_got_no_answer_elsewhere_and_stops_with_all_an
     assert lost[0] != again[0]
 
 
-async def test_a_counted_load_keeps_numbers_only() -> None:
+async def test_a_counted_load_keeps_only_counts() -> None:
     asker = Flaky()
     made = load.Load(asker, rate=200_000.0, batch=50, is_counted=True)
     made.start()

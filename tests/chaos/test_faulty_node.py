@@ -1,4 +1,4 @@
-"""What the files beside a hurt node's data do to its disk and clock."""
+"""Tests the disk and clock faults of faulty_node.py, and the injection of bit flips."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def opened(storage: faulty_node.HurtStorage, path: Path) -> Iterator[int]:
     os.close(descriptor)
 
 
-def test_a_full_disk_takes_nothing_and_a_well_one_does(
+def test_writes_fail_only_while_the_disk_is_full(
     storage: faulty_node.HurtStorage, tmp_path: Path
 ) -> None:
     with opened(storage, tmp_path / "file") as descriptor:
@@ -52,7 +52,7 @@ def test_a_broken_disk_does_not_sync(storage: faulty_node.HurtStorage, tmp_path:
         storage.sync_data(descriptor)
 
 
-def test_a_slow_disk_takes_its_time(
+def test_a_slow_disk_delays_each_sync(
     storage: faulty_node.HurtStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slept: list[float] = []
@@ -62,7 +62,7 @@ def test_a_slow_disk_takes_its_time(
     assert slept == [0.25]
 
 
-def test_a_stuck_sync_ends_when_the_disk_is_well(
+def test_a_stuck_sync_ends_when_the_fault_is_removed(
     storage: faulty_node.HurtStorage, tmp_path: Path
 ) -> None:
     (tmp_path / "disk").write_text("stuck")
@@ -75,7 +75,7 @@ def test_a_stuck_sync_ends_when_the_disk_is_well(
     assert not thread.is_alive()
 
 
-def test_a_clock_is_off_by_what_its_file_says(
+def test_the_clock_is_offset_by_the_value_in_its_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SystemClock, "now_ms", lambda self: 1_000)
@@ -87,7 +87,7 @@ def test_a_clock_is_off_by_what_its_file_says(
 
 
 @pytest.mark.parametrize("behind", [False, True])
-def test_one_bit_flips_in_what_was_written_or_behind_it(tmp_path: Path, behind: bool) -> None:
+def test_one_bit_flips_in_the_data_or_in_the_padding(tmp_path: Path, behind: bool) -> None:
     path, content = tmp_path / "file", bytes(range(1, 200)) + bytes(4_000)
     for seed in range(50):
         path.write_bytes(content)
@@ -99,7 +99,7 @@ def test_one_bit_flips_in_what_was_written_or_behind_it(tmp_path: Path, behind: 
         assert (changed[0] < 199) == mattered == (not behind)
 
 
-def test_a_file_without_zeros_behind_is_hit_where_it_is_written(tmp_path: Path) -> None:
+def test_a_file_without_padding_gets_the_flip_in_its_data(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"full")
     assert flip(Random(1), path, behind=True)

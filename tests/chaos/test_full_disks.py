@@ -1,4 +1,4 @@
-"""The disk is filled although others write to it at the same time."""
+"""Tests that the full-disk fault fills the disk although other processes write to it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from chaos.live.faults import disk
 
 
-def test_what_others_wrote_meanwhile_is_left_to_them(
+def test_fill_reports_concurrent_writes_until_the_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = [disk.LEFT_BYTES + 9, disk.LEFT_BYTES + 5, disk.LEFT_BYTES]

@@ -1,4 +1,4 @@
-"""Every rule of the judge finds the fault planted for it, and none in an honest history."""
+"""Tests that each rule of the judge finds its planted violation, and none in a valid history."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def event(name: str, attempt: int | None = None) -> dict[str, Any]:
 
 
 def honest() -> History:
-    """One of everything: a plain job, one that stalled, a doomed, a cancelled, two with one unique
-    key, a delayed one and a schedule with a gap that is explained."""
+    """A valid history with one of each case: a plain, a stalled, a failed, a cancelled and a
+    delayed job, two jobs with one unique key, and a schedule with an explained gap."""
     later = {
         "created_at": "2026-11-21T10:00:01.000Z",
         "finished_at": "2026-11-21T10:00:02.000Z",
@@ -99,7 +99,7 @@ def honest() -> History:
 
 
 def everywhere(history: History, job_id: str, **changes: Any) -> None:
-    """All nodes agree on the lie."""
+    """Applies the same change to the job's row on every node."""
     for rows in history.nodes.values():
         rows[job_id] = {**rows[job_id], **changes}
 
@@ -181,7 +181,7 @@ def start_out_of_turn(history: History) -> None:
 
 
 def start_the_urgent_last(history: History) -> None:
-    """They wait since the same moment."""
+    """Both jobs are due at the same time, but the urgent one starts later."""
     everywhere(history, "8", priority=1)
     start_at(history, "1", 1.5)
     start_at(history, "8", 2.6)
@@ -274,11 +274,11 @@ PLANTED: list[tuple[str, str, Callable[[History], None]]] = [
 ]  # fmt: skip
 
 
-def test_an_honest_history_has_no_fault() -> None:
+def test_a_valid_history_has_no_fault() -> None:
     assert judge(honest()) == []
 
 
-def test_a_node_that_lost_its_data_need_not_know_what_ended_before() -> None:
+def test_a_node_that_lost_its_data_may_lack_earlier_jobs() -> None:
     history = honest()
     miss_a_job(history)
     del history.nodes["n3"]["1"]
@@ -295,7 +295,7 @@ def test_a_planted_fault_is_found(rule: str, words: str, lie: Callable[[History]
     assert [fault for fault in found if fault.rule == rule and words in fault.text], found
 
 
-def test_a_clock_that_is_to_be_believed_excuses_what_it_can() -> None:
+def test_an_accepted_clock_jump_excuses_an_early_start_up_to_its_size() -> None:
     history = honest()
     begin_early(history)
     history.clocks_apart_s = 0.5
@@ -304,7 +304,7 @@ def test_a_clock_that_is_to_be_believed_excuses_what_it_can() -> None:
     assert judge(history) != []
 
 
-def test_who_is_less_urgent_or_was_due_later_may_start_later() -> None:
+def test_a_job_of_lower_priority_or_another_lane_may_start_later() -> None:
     history = honest()
     start_the_urgent_last(history)
     everywhere(history, "8", priority=9)
@@ -331,8 +331,8 @@ def test_a_delayed_job_is_not_due_before_its_delay_is_over() -> None:
     assert [fault.rule for fault in judge(history)] == ["order"]
 
 
-def test_a_delayed_job_is_not_due_for_who_only_found_it() -> None:
-    """A request under a unique key names the job that holds it, which may have a delay."""
+def test_a_duplicate_submission_does_not_make_a_delayed_job_due() -> None:
+    """A request with a unique key returns the job that holds the key, which may have a delay."""
     history = honest()
     everywhere(history, "8", created_at="2026-11-21T10:00:00.500Z")
     everywhere(history, "7", scheduled_at="2026-11-21T10:00:02.500Z")
@@ -346,7 +346,7 @@ def test_a_delayed_job_is_not_due_for_who_only_found_it() -> None:
 
 
 def test_a_delay_counts_from_when_the_request_was_read() -> None:
-    """A node that stood still had it in the log two seconds later: it was due all the sooner."""
+    """A stalled node logs the request late, so the job is due before its creation time."""
     history = honest()
     everywhere(history, "1", created_at="2026-11-21T10:00:00.900Z")
     everywhere(
@@ -358,7 +358,7 @@ def test_a_delay_counts_from_when_the_request_was_read() -> None:
     assert judge(history) == []
 
 
-def test_an_occurrence_may_still_wait() -> None:
+def test_a_buffered_occurrence_is_not_a_fault() -> None:
     history = honest()
     launch_not_at_all(history)
     history.recurrences["s"].waiting.append(1000)
@@ -366,7 +366,7 @@ def test_an_occurrence_may_still_wait() -> None:
 
 
 def recurring(*launched_ms: int) -> list[str]:
-    """What is said of a schedule that was made at 500, fires every second and owes until 9500."""
+    """Returns the violations of a schedule that fires every second, from 500 until 9500."""
     owed = answerable(1000, 500, 9500, launched_ms)
     told = Recurrence(1000, *owed, [(at_ms, str(at_ms)) for at_ms in launched_ms])
     return [fault.text for fault in occurrences.judge(History(recurrences={"s": told}))]
@@ -379,14 +379,14 @@ def test_a_schedule_that_stops_firing_is_found() -> None:
     assert recurring(*range(1000, 7000, 1000)) == silent
 
 
-def test_a_run_that_ends_before_the_first_occurrence_is_owed_none() -> None:
+def test_a_run_that_ends_before_the_first_occurrence_needs_none() -> None:
     told = Recurrence(2000, *answerable(2000, 210, 1900, []), [])
     assert [*occurrences.judge(History(recurrences={"s": told}))] == []
 
 
 def test_a_schedule_that_never_fires_or_begins_late_is_found() -> None:
     assert len(recurring()) == 8
-    assert recurring(*range(2000, 10_000, 1000)) == []  # planned before its creation was booked
+    assert recurring(*range(2000, 10_000, 1000)) == []  # the first step is excused
     assert recurring(*range(4000, 10_000, 1000)) == ["s neither launched 3000 nor says why"]
 
 
@@ -405,12 +405,12 @@ async def test_the_end_waits_until_schedules_have_caught_up(
 
 
 def test_every_rule_has_a_planted_fault() -> None:
-    elsewhere = {"definitions", "numbers"}  # of restores, which know of both
+    elsewhere = {"definitions", "numbers"}  # covered by test_restores.py
     names = {rule.RULE for rule in RULES} | {rule.__name__ for rule in PROMISES}
     assert {rule for rule, _, _ in PLANTED} == names - elsewhere
 
 
-def test_the_story_of_a_job_has_everybody_in_it() -> None:
+def test_the_story_of_a_job_includes_clients_workers_and_nodes() -> None:
     history = honest()
     del history.nodes["n3"]["2"]
     told = tell(history, "2")
@@ -433,7 +433,7 @@ def test_a_worker_that_was_killed_wrote_no_end(tmp_path: Any) -> None:
     assert journal.read(tmp_path / "none") == []
 
 
-def test_only_as_many_wait_as_the_schedule_says() -> None:
+def test_only_as_many_occurrences_are_buffered_as_the_schedule_reports() -> None:
     told = Recurrence(1000, 1000, 6000, [(1000, "8")], [Omission(2000, 3000, 2, "overlap")])
     assert waiting(told, {1000, 5000}, 0) == []
     assert waiting(told, {1000, 5000}, 1) == [5000]  # the first was launched from the buffer

@@ -1,4 +1,4 @@
-"""A load that is killed with -9 and begun again has every row once."""
+"""Tests that a table load that is killed and restarted copies every row exactly once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker agrees with trying every order, and says where a history breaks."""
+"""Tests the linearizability checker against brute force, and its reports of violations."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_concurrent_read_may_see_either() -> None:
     assert holds(put(1, 1, 4), get(1, 2, 3))
 
 
-def test_what_was_seen_once_stays_seen() -> None:
+def test_a_read_cannot_return_an_older_value_than_an_earlier_read() -> None:
     assert not holds(put(1, 1, 9), get(1, 2, 3), get(0, 4, 5))
 
 
@@ -58,7 +58,7 @@ def test_an_unanswered_write_may_come_late_or_never() -> None:
     assert not holds(lost, get(7, 2, 3), get(0, 50, 51))
 
 
-def test_a_failure_tells_where_it_broke() -> None:
+def test_a_violation_reports_the_longest_prefix_and_the_stuck_operation() -> None:
     verdict = check([put(1, 1, 2), get(3, 3, 4)], 0, register)
     assert not verdict.holds
     assert (verdict.longest, verdict.state) == ((put(1, 1, 2),), 1)
@@ -66,14 +66,14 @@ def test_a_failure_tells_where_it_broke() -> None:
     assert "('get',) -> 3" in str(verdict)
 
 
-def test_a_search_without_end_says_so() -> None:
+def test_a_search_beyond_the_state_limit_raises() -> None:
     history = [unanswered(n, ("put", n + 1)) for n in range(12)] + [get(99, 20, 21)]
     with pytest.raises(TooHardError):
         check(history, 0, register, states_max=1_000)
 
 
 def by_force(history: Sequence[Operation]) -> bool:
-    """Every subset with all answered operations, in every order that respects real time."""
+    """Tries every subset that has all answered operations, in every real-time order."""
     open_ones = [one for one in history if one.is_open]
     answered = [one for one in history if not one.is_open]
     for chosen in range(1 << len(open_ones)):
@@ -95,7 +95,7 @@ def in_order(order: Sequence[Operation]) -> bool:
 
 
 def random_history(rng: Random) -> list[Operation]:
-    """Three clients; answers are drawn blindly, so about half of the histories make no sense."""
+    """Returns six operations with random answers, so that many histories are not linearizable."""
     times = rng.sample(range(100), 12)
     history = []
     for number in range(6):

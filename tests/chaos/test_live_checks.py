@@ -1,4 +1,4 @@
-"""The checks of the kill cycles find what they are for."""
+"""Tests that the register model of the live fault tests detects lost writes and stale reads."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_schedule_is_a_register() -> None:
 @pytest.mark.parametrize(
     "lie",
     [
-        did("create", "b", "done", 5, 6),  # the first was acknowledged, and forgotten
+        did("create", "b", "done", 5, 6),  # the acknowledged first create was lost
         did("delete", "", "missing", 5, 6),
         did("write", "m", "missing", 5, 6),
         did("read", "", ABSENT, 5, 6),
@@ -49,7 +49,7 @@ def test_a_lost_or_stale_register_is_found(lie: Operation) -> None:
     assert not fits(*history, lie)
 
 
-def test_what_got_no_answer_may_have_happened_or_not() -> None:
+def test_an_unanswered_create_may_have_happened_or_not() -> None:
     lost = unanswered(1, ("create", "a"))
     assert fits(lost, did("create", "b", "done", 5, 6))
     assert fits(lost, did("create", "b", "exists", 5, 6), did("read", "", ("a", ""), 7, 8))

@@ -1,4 +1,4 @@
-"""The scenarios of workflows count right, here without anybody who is killed."""
+"""Tests that the scenarios of chaos.live.flows count correctly when no process is killed."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ class Calm(flows.Stage):
         return None
 
     async def kill_leader(self) -> None:
-        """Nobody does."""
+        """Kills nothing."""
 
     async def replace(self, worker: Any) -> Any:
-        """Nobody does."""
+        """Kills nothing."""
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ class Calm(flows.Stage):
         ("batches", 0.02, "0 lost, 0 doubled"),
     ],
 )
-async def test_a_scenario(
+async def test_a_scenario_passes_without_faults(
     name: str, scale: float, says: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(flow_tasks.FOLDER_VARIABLE, str(tmp_path))

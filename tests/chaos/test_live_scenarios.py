@@ -1,4 +1,4 @@
-"""Scenario files say what they can, and name faults that exist."""
+"""Tests that the scenario files are valid, and use only faults that their clusters support."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def test_an_unknown_scenario_is_refused() -> None:
         scenario.load("nothing")
 
 
-def test_clocks_that_are_believed_one_after_the_other_may_jump_both_ways() -> None:
-    assert apart_s(0.5) == 0.6  # a third of a second back, then as much forward
+def test_clock_tolerance_adds_the_accepted_jumps_in_both_directions() -> None:
+    assert apart_s(0.5) == 0.6  # 300 ms back, then 300 ms forward
     assert apart_s(0.0) == 0.0
 
 

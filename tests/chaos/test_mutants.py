@@ -1,4 +1,4 @@
-"""Each mutant breaks the promise that it is said to break."""
+"""Tests that each mutant of the live scenarios breaks the guarantee that it claims to break."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def submit(key: str = "") -> c.SubmitJobs:
     "late", [c.CompleteJobs(0, [1], [1]), c.CompleteMany([0], [1], [1], [1])], ids=["one", "many"]
 )
 @pytest.mark.parametrize(("is_mutant", "is_taken"), [(False, False), (True, True)])
-def test_results_of_any_attempt_are_taken(is_mutant: bool, is_taken: bool, late: c.Command) -> None:
+def test_any_attempt_takes_stale_results(is_mutant: bool, is_taken: bool, late: c.Command) -> None:
     if is_mutant:
         mutants.any_attempt()
     state = State()
@@ -53,11 +53,11 @@ def test_results_of_any_attempt_are_taken(is_mutant: bool, is_taken: bool, late:
     book(state, c.RegisterWorker(WorkerSpec("w", 1, ("default",), ("send",))), submit())
     book(state, c.AssignJobs(1, [1]), c.ReleaseJobs(1, [1], [1]), c.AssignJobs(1, [1]))
     book(state, late)
-    assert (views.job(state, 1) is None) == is_taken  # what has ended is in the history
+    assert (views.job(state, 1) is None) == is_taken  # an ended job leaves the state
 
 
 @pytest.mark.parametrize(("is_mutant", "jobs"), [(False, 1), (True, 2)])
-def test_keys_are_forgotten(is_mutant: bool, jobs: int) -> None:
+def test_no_keys_ignores_idempotency_keys(is_mutant: bool, jobs: int) -> None:
     if is_mutant:
         mutants.no_keys()
     state = State()
@@ -68,7 +68,7 @@ def test_keys_are_forgotten(is_mutant: bool, jobs: int) -> None:
 
 
 @pytest.mark.parametrize(("is_mutant", "order"), [(False, [1, 2, 3]), (True, [3, 2, 1])])
-def test_the_newest_goes_first(is_mutant: bool, order: list[int]) -> None:
+def test_newest_first_reverses_the_dispatch_order(is_mutant: bool, order: list[int]) -> None:
     if is_mutant:
         mutants.newest_first()
     state, lane = State(), Lane("default", "send")
@@ -81,11 +81,11 @@ def test_the_newest_goes_first(is_mutant: bool, order: list[int]) -> None:
 
 
 @pytest.mark.parametrize(("is_mutant", "credit"), [(False, 5), (True, 11)])
-def test_workers_are_believed_to_have_more_room(is_mutant: bool, credit: int) -> None:
+def test_too_much_credit_doubles_each_grant(is_mutant: bool, credit: int) -> None:
     if is_mutant:
         mutants.too_much_credit()
     session = Session(7, None, 0, 0)
-    registry = WorkerRegistry.__new__(WorkerRegistry)  # a room with nothing but this worker
+    registry = WorkerRegistry.__new__(WorkerRegistry)  # a registry with only this worker
     registry.sessions, registry._wake = {7: session}, lambda: None
     for change in (4, -1, 2):
         registry.grant(7, change)
@@ -93,7 +93,7 @@ def test_workers_are_believed_to_have_more_room(is_mutant: bool, credit: int) ->
 
 
 @pytest.mark.parametrize("is_mutant", [False, True])
-async def test_a_replaced_leader_answers_from_its_old_state(is_mutant: bool) -> None:
+async def test_old_state_skips_the_leadership_check(is_mutant: bool) -> None:
     if is_mutant:
         mutants.old_state()
     raft: Any = SimpleNamespace(is_leader=True, epoch=1, leader_http=None)

@@ -1,4 +1,4 @@
-"""All scenarios in turn, broken off and gone on with; one verdict for all of it."""
+"""Tests `--scenario all`: the order of slices, resuming from the log, and the overall verdict."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from chaos.live.scenario import Scenario
 
 
 class Stage:
-    """Plays nothing; `unlucky` finds a fault, `cuts` cannot be played here."""
+    """A fake runner. The slice `unlucky` finds a violation, and `cuts` cannot run here."""
 
     def __init__(self) -> None:
         self.played: list[tuple[str, int]] = []
@@ -63,7 +63,7 @@ def test_scenarios_take_turns_and_rounds_have_their_seeds(tmp_path: Path) -> Non
     assert [path.name for path in tmp_path.iterdir()] == ["log"]
 
 
-def test_what_has_ended_before_is_not_repeated(tmp_path: Path) -> None:
+def test_a_resumed_run_does_not_repeat_finished_slices(tmp_path: Path) -> None:
     stage = Stage()
     stage.breaks_off_at = 3
     with pytest.raises(KeyboardInterrupt):
@@ -86,7 +86,7 @@ def test_a_log_of_another_build_is_refused(tmp_path: Path) -> None:
     assert stage.played == [("crashes", 5)]
 
 
-def test_without_a_repository_a_log_is_gone_on_with(tmp_path: Path) -> None:
+def test_a_log_can_be_resumed_outside_a_repository(tmp_path: Path) -> None:
     stage = Stage()
     stage.commit = ""
     night(stage, tmp_path).run(1)
@@ -94,13 +94,13 @@ def test_without_a_repository_a_log_is_gone_on_with(tmp_path: Path) -> None:
     assert "commit" not in verdict_of(night(stage, tmp_path).told())
 
 
-def test_a_commit_that_changes_while_it_runs_is_told() -> None:
+def test_a_commit_that_changes_during_the_run_is_reported() -> None:
     told = [Slice("crashes", 1, 60.0, commit="a"), Slice("stalls", 1, 60.0, commit="b")]
     assert verdict_of(told).splitlines()[-1] == "CLEAN, but the commit changed meanwhile: a, b"
     assert verdict_of(told[:1]).splitlines()[-2:] == ["commit a", "CLEAN"]
 
 
-def test_a_fault_decides_and_leaves_its_folder(tmp_path: Path) -> None:
+def test_a_violation_fails_the_run_and_keeps_its_folder(tmp_path: Path) -> None:
     stage = Stage()
     stage.unlucky = ("stalls", 5)
     told = night(stage, tmp_path).run(3)
@@ -119,14 +119,14 @@ def test_a_cluster_that_does_not_start_is_a_fault_and_the_night_goes_on(tmp_path
     ]
 
 
-def test_a_machine_that_can_run_nothing_comes_to_an_end(tmp_path: Path) -> None:
+def test_the_run_ends_if_no_scenario_can_run_on_this_machine(tmp_path: Path) -> None:
     told = Night(["cuts"], 1, tmp_path, tmp_path / "log", play=Stage().play).run(1)
     assert [(each.scenario, each.left_out) for each in told] == [("cuts", "no wires")]
     assert verdict_of(told).splitlines()[-1] == "NOTHING RAN"
     assert not is_clean(told)
 
 
-def test_a_night_that_was_broken_off_at_once_is_not_clean() -> None:
+def test_a_run_without_any_finished_slice_is_not_clean() -> None:
     assert verdict_of([]).splitlines()[-1] == "NOTHING RAN"
     assert not is_clean([])
     assert is_clean([Slice("crashes", 1, 60.0), Slice("cuts", 1, 0.0, "no wires")])

@@ -1,4 +1,4 @@
-"""The judge of the outbox finds each kind of difference, in evidence that is doctored here."""
+"""Tests that the outbox judge finds each kind of violation in altered evidence."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ AT = "2027-01-15T08:00:02+00:00"  # two seconds later
 
 
 def honest() -> Evidence:
-    """Of fifty orders in a world without faults."""
+    """Returns the evidence of fifty orders without any violation."""
     found = Evidence(SEED, {}, set(), {}, [], [], [])
     for number in range(50):
         order = plan.order(SEED, number)
@@ -75,7 +75,7 @@ def change_option(found: Evidence) -> None:
 
 
 def hurry(found: Evidence) -> None:
-    """Before its delay is over."""
+    """Makes a job due before its delay is over."""
     key = next(
         key for key in found.parts if "delay" in plan.order(SEED, key[0]).parts[key[1]].options
     )
@@ -106,7 +106,7 @@ def test_without_faults_there_is_no_difference() -> None:
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_a_difference(doctor: Callable[[Evidence], None], rules: set[str]) -> None:
+def test_each_difference_is_found(doctor: Callable[[Evidence], None], rules: set[str]) -> None:
     found = honest()
     doctor(found)
     assert {rule for rule, _ in differences(found)} == rules

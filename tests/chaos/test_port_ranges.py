@@ -1,4 +1,4 @@
-"""The option `--first-port` of the scenarios with real processes."""
+"""Tests the option `--first-port` of the scenarios with real processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a loss of power may leave, and what it never does."""
+"""Tests the power-loss model and the recorder: which disk contents can survive, and which not."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def test_a_new_size_may_be_there_before_the_data() -> None:
     assert left_of(Change(Kind.WRITE, 512, B), synced=A) == {A, A + NONE, A + B}
 
 
-def test_what_was_cut_off_never_returns_in_a_file_that_grew_again() -> None:
+def test_truncated_data_never_returns_in_a_file_that_grew_again() -> None:
     found = left_of(Change(Kind.SIZE, 0), Change(Kind.GROW, 1024), Change(Kind.WRITE, 512, B))
     assert found == {A + A, b"", NONE + NONE, NONE + B}
 
 
-# From here on real processes are recorded.
+# The remaining tests record real processes.
 
 USES_FILES = """
 import os, shutil, sqlite3, threading
@@ -91,7 +91,7 @@ Path("thread0").write_text("emptied first")
 
 
 def recorded(folder: Path, program: str) -> tuple[OperationLog, Disks]:
-    """What the log tells after a program has run on machine m."""
+    """Runs a program on machine `m`, and returns the operation log and the replayed disks."""
     log = OperationLog(folder / "machines", folder / "operations")
     machine = log.root / "m"
     machine.mkdir(parents=True)
@@ -108,7 +108,7 @@ def recorded(folder: Path, program: str) -> tuple[OperationLog, Disks]:
 
 
 @pytest.mark.e2e
-def test_the_log_tells_all_that_processes_do_to_files(tmp_path: Path) -> None:
+def test_the_log_records_all_file_operations(tmp_path: Path) -> None:
     log, disks = recorded(tmp_path, USES_FILES)
     assert disks.differences("m", log.root / "m") == []
     disks.write("m", tmp_path / "again")
@@ -135,7 +135,7 @@ save({name!r}, content={content}, folder={folder})
 
 
 def fates(folder: Path, *, content: bool, name: bool) -> set[bytes | None]:
-    """What a file may be after a loss that follows a save without some of its syncs."""
+    """Returns a file's possible contents after a power loss, given which syncs its save made."""
     _, disks = recorded(folder, SAVES.format(name="new", content=content, folder=name))
     found = set()
     for seed in range(100):
@@ -161,9 +161,7 @@ def test_half_a_record_of_a_killed_process_is_left_out(tmp_path: Path) -> None:
     assert [r.kind for r in log.read()] == [r.kind for r in (*records[:-1], *records[1:])]
 
 
-def test_without_a_compiler_there_is_a_reason(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_missing_compiler_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     with pytest.raises(NoRecorderError, match="there is no C compiler"):

@@ -1,4 +1,4 @@
-"""The process that starts nodes leaves none behind."""
+"""Tests that the fork server leaves no process behind."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ pytestmark = [
 ]
 
 
-def test_programs_end_with_whoever_ordered_them(tmp_path: Path) -> None:
-    """Killed, it reads no news any more; a program says so by letting go of its end of a pipe."""
+def test_programs_are_killed_when_the_client_dies(tmp_path: Path) -> None:
+    """Closing stdout simulates the client's death. EOF on the FIFO shows the program's exit."""
     program, pipe = tmp_path / "program.py", tmp_path / "pipe"
     os.mkfifo(pipe)
     program.write_text(f"import time\nend = open({str(pipe)!r}, 'w')\ntime.sleep(3600)\n")

@@ -1,4 +1,4 @@
-"""What is judged after a loss of power: what was told by then, and not by any clock."""
+"""Tests that the power-loss judge uses the responses up to the loss's position in the log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MEMBERS = [(0, Members(frozenset({"n1"})))]
 
 
 def told() -> Told:
-    """Job 1 was acknowledged and seen to end, job 2 acknowledged later, y only asked for."""
+    """Job 1 was acknowledged and seen to end, job 2 acknowledged later, and `y` unanswered."""
     return Told(
         submissions=[
             Submission(Window(10, 0, 15, 3), "a", ("x",), (("1",),)),
@@ -36,7 +36,7 @@ def faults(moment: int, **jobs: SeenJob) -> list[str]:
     return [fault.text for fault in broken(Scene([Life(told(), Moment(now=moment))], seen))]
 
 
-def test_what_was_not_answered_may_be_there_or_not() -> None:
+def test_an_unanswered_submission_may_exist_or_not() -> None:
     assert faults(40, j1=FIRST, j2=SECOND) == []
     assert faults(40, j1=FIRST, j2=SECOND, j3=UNANSWERED) == []
 
@@ -52,15 +52,15 @@ def test_what_was_not_answered_may_be_there_or_not() -> None:
         ({"j1": FIRST, "j2": SECOND, "j3": SeenJob("pending", "?", 0)}, "nobody asked for job 3"),
     ],
 )
-def test_a_job_that_is_not_as_it_was_told_is_a_fault(jobs: dict[str, SeenJob], fault: str) -> None:
+def test_a_job_that_contradicts_a_response_is_a_fault(jobs: dict[str, SeenJob], fault: str) -> None:
     assert any(fault in found for found in faults(40, **jobs))
 
 
-def test_only_what_was_told_before_the_loss_counts() -> None:
+def test_only_responses_before_the_loss_count() -> None:
     assert faults(22, j1=FIRST) == []
     assert faults(22, j1=FIRST, j2=SECOND) == []
     assert "came later" in faults(19, j1=FIRST, j2=SECOND)[0]
-    assert "is lost" in faults(15)[0]  # told at the very moment
+    assert "is lost" in faults(15)[0]  # acknowledged exactly at the loss
     assert moments(told(), Operations(MEMBERS), 16) == [[25], [18]]
 
 
@@ -68,7 +68,7 @@ def test_only_what_was_told_before_the_loss_counts() -> None:
     ("moment", "values"),
     [(5, {None}), (12, {None, "a"}), (20, {"a"}), (32, {"a", "b"}), (50, {"b"}), (70, {"d"})],
 )
-def test_a_schedule_is_as_it_was_or_as_a_change_under_way(moment: int, values: set[Any]) -> None:
+def test_a_schedule_has_its_acknowledged_or_in_flight_value(moment: int, values: set[Any]) -> None:
     windows = (Window(10, 0, 15), Window(30, 0, 35), Window(60, 0, 65))
     story = [Version(*each) for each in zip(windows, "abd", (1, 2, 3), strict=True)]
     life = Life(Told(schedules={"s": story}), Moment(now=moment))

@@ -1,4 +1,4 @@
-"""The judge of restores finds what is planted for each of its rules, and nothing else."""
+"""Tests that each rule for restores finds its planted violation, and none in a valid restore."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from quorate.contrib.drill.worker_attempt_log import Run
 CUT = Cut(index=100, now=10_000)
 BEFORE = Window(5_000, 40, 5_010, 45)
 AFTER = Window(11_000, 101, 11_010, 105)
-LOST = Window(9_000, 90)  # without an answer: it may be there or not
+LOST = Window(9_000, 90)  # unanswered, so it may or may not be applied
 
 
 def told() -> Told:
-    """Jobs 1 to 6 were there by the moment, 7 came later; 8 got no answer. Runs begin at second 0
-    of the epoch."""
+    """Jobs 1 to 6 were acknowledged before the cut, 7 after it, and 8 got no response. Run times
+    count from second 0 of the epoch."""
     return Told(
         submissions=[
             Submission(BEFORE, "a", ("a/0 work", "a/1 work"), (("1", "2"),)),
@@ -195,7 +195,7 @@ PLANTED: list[tuple[str, Callable[[Seen], None]]] = [
 ]
 
 
-def test_an_honest_restore_is_clean() -> None:
+def test_a_valid_restore_has_no_fault() -> None:
     assert judge(scene()) == []
 
 
@@ -210,16 +210,16 @@ def test_every_rule_has_a_planted_fault() -> None:
     assert {rule.__name__ for rule in RULES} == {rule for rule, _ in PLANTED}
 
 
-def test_without_history_only_what_had_ended_before_the_backup_may_lack() -> None:
+def test_without_history_only_jobs_that_ended_before_the_backup_may_be_missing() -> None:
     bare = scene(has_history=False, backup_ms=6_000)
     del bare.seen.jobs["1"], bare.seen.jobs["6"]
     assert judge(bare) == []
     early = scene(has_history=False, backup_ms=4_000)
-    del early.seen.jobs["1"]  # it ended behind the backup, so the log has it
+    del early.seen.jobs["1"]  # it ended after the backup, so the log has it
     assert {fault.rule for fault in judge(early)} == {"acknowledged", "ended", "retried"}
 
 
-def test_restores_to_one_entry_are_alike_but_for_old_history() -> None:
+def test_restores_to_one_index_differ_only_in_old_history() -> None:
     one, other = seen(), seen()
     del other.jobs["1"]
     assert list(alike(one, other)) == []
@@ -228,7 +228,7 @@ def test_restores_to_one_entry_are_alike_but_for_old_history() -> None:
     assert [fault.text.split()[0] for fault in alike(one, other)] == ["job", "schedules:"]
 
 
-def test_numbers_that_two_lives_gave_are_found() -> None:
+def test_attempts_and_versions_reused_by_two_incarnations_are_found() -> None:
     other = Told(
         schedules={"s": [Version(AFTER, ["x"], 1), Version(AFTER, ["w"], 3)], "t": []},
         runs=[Run("1", 2, "w", 5.0), Run("3", 1, "w", 5.0)],
@@ -240,15 +240,15 @@ def test_numbers_that_two_lives_gave_are_found() -> None:
     ]
 
 
-def test_a_time_that_was_asked_for_counts_beside_the_entry() -> None:
-    """Entry 42 is the last one that was restored, though the answer at 45 came before that time."""
+def test_a_request_answered_before_the_target_time_must_be_restored() -> None:
+    """The restore ended at entry 42, but the response at entry 45 came before the target time."""
     cut = Cut(index=42, now=4_000, until=6_000)
     assert cut.has(BEFORE)
     assert not replace(cut, until=0).has(BEFORE)
 
 
-def test_a_life_after_a_restore_keeps_what_the_life_before_it_had() -> None:
-    """Job 7 is lost with the moment. Its client asks once more, and gets another number."""
+def test_a_second_restore_must_keep_the_jobs_of_the_first_incarnation() -> None:
+    """The first restore loses job 7. Its client repeats the request and gets a new id."""
     again = Told(submissions=[Submission(AFTER, "g", ("g/0 work",), (("1000009",),))])
     later = Life(again, Cut(index=200, now=20_000))
     found = seen()

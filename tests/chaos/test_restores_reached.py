@@ -1,4 +1,4 @@
-"""How far a restore has to come: the judge's expectations against its command, on small logs."""
+"""Tests the judge's expected restore points against the real restore command, on small logs."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ def backup_folder(tmp_path: Path) -> Path:
 
 
 def with_gap(folder: Path, first: int, last: int) -> Path:
-    """The log again, without those entries."""
+    """Writes the archived log again, without the entries from `first` to `last`."""
     keep(folder, NODE_A, 1, first - 1)
     keep(folder, NODE_B, last + 1, 9)
     return folder
 
 
-def test_the_whole_log_is_booked_once_more(backup_folder: Path) -> None:
+def test_truth_replays_the_whole_log(backup_folder: Path) -> None:
     told = truth([backup_folder])
     assert told.times_ms == {10 * n: 1_000 * n for n in range(3, 10)}
     assert (told.broken, told.conflicts) == (set(), [])
 
 
-def test_entries_that_nobody_kept_are_noticed(backup_folder: Path, tmp_path: Path) -> None:
+def test_gaps_in_the_archived_log_are_noticed(backup_folder: Path, tmp_path: Path) -> None:
     for path in backup_folder.glob("log-*"):
         path.unlink()
     told = truth([backup_folder, with_gap(tmp_path / "other", 5, 6)])
@@ -48,7 +48,7 @@ def test_entries_that_nobody_kept_are_noticed(backup_folder: Path, tmp_path: Pat
     assert sorted(told.times_ms) == [30, 40, 80, 90]
 
 
-def test_nodes_that_kept_different_things_are_noticed(backup_folder: Path, tmp_path: Path) -> None:
+def test_conflicting_archived_entries_are_noticed(backup_folder: Path, tmp_path: Path) -> None:
     entry = encode_batch(Batch(3, 5_000, []))
     LogArchiveWriter(tmp_path, NODE_B).append([(50, 7, entry)])
     (conflict,) = truth([backup_folder, tmp_path]).conflicts
@@ -71,7 +71,7 @@ def test_nodes_that_kept_different_things_are_noticed(backup_folder: Path, tmp_p
     ],
     ids=str,
 )
-def test_a_restore_comes_as_far_as_expected(
+def test_a_restore_reaches_the_expected_index(
     target: dict[str, int], index: int, backup_folder: Path, tmp_path: Path
 ) -> None:
     case = Case(backup_folder / full_name(30, 3_000), backup_folder, **target)
@@ -83,7 +83,7 @@ def test_a_restore_comes_as_far_as_expected(
     assert data.exists() == bool(index)
     if index:
         found = read(data)
-        # Three jobs an entry; the worker's two were tried once, and are tried again.
+        # Each entry has three jobs. The two that were running are pending again.
         assert len(found.jobs) == 3 * index // 10
         assert [found.jobs[n].attempt for n in "123"] == [1, 1, 0]
 
@@ -101,7 +101,7 @@ def test_nothing_is_expected_beyond_a_gap(
     assert expected(case, BASE, truth([backup_folder])).index == index
 
 
-def test_a_newer_backup_beside_the_end_of_the_log_is_not_passed_over(
+def test_a_restore_must_not_stop_short_of_a_newer_backup_in_the_folder(
     backup_folder: Path, tmp_path: Path
 ) -> None:
     thin = tmp_path / "thin"
@@ -115,7 +115,7 @@ def test_a_newer_backup_beside_the_end_of_the_log_is_not_passed_over(
     assert wanted.fault(Outcome(None, "80 is newer")) == ""
 
 
-def test_wrong_outcomes_are_told() -> None:
+def test_wrong_outcomes_are_reported() -> None:
     assert "not to 50" in Expected(50).fault(Outcome({"index": 40}))
     assert "can be reached" in Expected(50).fault(Outcome(None, "no"))
     assert "crashed" in Expected(50).fault(Outcome(None, "Traceback", is_crash=True))

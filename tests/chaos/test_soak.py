@@ -1,4 +1,4 @@
-"""The verdict of a soak: a planted leak is found, noise and restarts are not taken for one."""
+"""Tests that a soak's verdict finds planted leaks, and ignores noise and restarts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def sample(s: float, node: str = "n1", pid: int = 7, **values: float) -> Sample:
 
 
 def hour(column: str, course: Callable[[float], float], pid: int = 7) -> list[Sample]:
-    """Samples of one node whose one column takes this course; the argument is in hours."""
+    """Returns an hour of samples in which `column` follows `course`, a function of hours."""
     return [
         sample(n * EVERY_S, pid=pid, **{column: course(n * EVERY_S / 3_600)}) for n in range(720)
     ]
@@ -40,7 +40,7 @@ def growing(samples: list[Sample]) -> list[str]:
     return [growth.column for growth in judge(samples) if not growth.is_flat]
 
 
-def test_what_stays_is_flat() -> None:
+def test_constant_usage_is_flat() -> None:
     growths = judge(hour("fds", lambda at: 40))
     assert {growth.column for growth in growths} == set(FLOORS)
     assert all(growth.is_flat for growth in growths)
@@ -83,7 +83,7 @@ def test_warming_up_and_waves_and_spikes_are_no_leak() -> None:
     assert growing(hour("rss_bytes", course)) == []
 
 
-def test_only_the_longest_life_of_a_node_is_judged() -> None:
+def test_only_the_longest_incarnation_of_a_node_is_judged() -> None:
     def leaking(at: float) -> float:
         return (100 + 100 * at) * MIB
 
@@ -94,11 +94,11 @@ def test_only_the_longest_life_of_a_node_is_judged() -> None:
     assert [each.pid for each in longest_lives([*short, *long])["n1"]][:1] == [7]
 
 
-def test_a_life_of_a_few_samples_says_nothing() -> None:
+def test_an_incarnation_with_few_samples_is_not_judged() -> None:
     assert judge([sample(n * EVERY_S) for n in range(11)]) == []
 
 
-def test_a_life_of_less_than_half_the_time_is_told_but_not_judged() -> None:
+def test_an_incarnation_under_half_the_soak_counts_only_for_peaks() -> None:
     def leaking(at: float) -> float:
         return (100 + 100 * at) * MIB
 
@@ -114,7 +114,7 @@ def test_the_slope_is_the_median_of_all_pairs() -> None:
     assert slope([(0, 0), (1, 2), (2, 4), (3, 600), (4, 8)]) == pytest.approx(2)
 
 
-def test_samples_survive_their_file() -> None:
+def test_samples_round_trip_through_csv() -> None:
     samples = [sample(5.0), sample(10.0, "n2", 9, running=2.5)]
     file = io.StringIO()
     write_head(file)

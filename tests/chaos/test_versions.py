@@ -1,4 +1,4 @@
-"""Versions of schedules as registers: what the model permits, and what it finds."""
+"""Tests the model of versioned registers, and the shapes of network partitions."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_schedule_has_versions() -> None:
         did("patch", "a", 0, MISSING, 0),
         did("put", "a", 1, MISMATCH, 0.6),
         *STORY,
-        did("put", "b", 0, (2, "b"), 4),  # there already
+        did("put", "b", 0, (2, "b"), 4),  # a no-op
         did("patch", "c", 1, MISMATCH, 5),
         did("patch", "c", 2, (3, "c"), 6),
         did("read", "", 0, ("c", 3, True), 7),
@@ -47,11 +47,11 @@ def test_a_schedule_has_versions() -> None:
         did("delete", "", 0, DONE, 10),
         did("resume", "", 0, MISSING, 11),
         did("read", "", 0, ABSENT, 12),
-        did("put", "c", 0, (9, "c"), 13),  # behind what other schedules had
+        did("put", "c", 0, (9, "c"), 13),  # any higher version is allowed
     )
 
 
-def test_a_version_never_comes_again() -> None:
+def test_a_version_is_never_reused() -> None:
     gone = (*STORY, did("delete", "", 0, DONE, 4))
     assert fits(*gone, did("put", "c", 0, (3, "c"), 5))
     assert not fits(*gone, did("put", "c", 0, (2, "c"), 5))
@@ -71,7 +71,7 @@ def test_a_creation_without_an_answer_has_some_version() -> None:
 @pytest.mark.parametrize(
     "lie",
     [
-        [did("put", "a", 0, (1, "a"), 4)],  # unchanged, says who knows version 1 alone
+        [did("put", "a", 0, (1, "a"), 4)],  # a stale leader sees a no-op at version 1
         [did("patch", "a", 1, (1, "a"), 4)],
         [did("patch", "a", 2, MISMATCH, 4)],
         [did("patch", "a", 0, MISSING, 4)],
@@ -80,7 +80,7 @@ def test_a_creation_without_an_answer_has_some_version() -> None:
         [did("put", "a", 0, (2, "a"), 4)],  # two definitions of one version
     ],
 )
-def test_what_a_replaced_leader_says_is_found(lie: list[Operation]) -> None:
+def test_stale_answers_of_a_deposed_leader_are_found(lie: list[Operation]) -> None:
     assert fits(*STORY)
     assert not fits(*STORY, *lie)
 
@@ -93,7 +93,7 @@ def test_a_change_without_an_answer_may_come_late_or_never() -> None:
 
 
 class OneAnswer:
-    """A node that always says the same."""
+    """A node that always gives the same answer."""
 
     urls = ("http://node",)
 
@@ -123,7 +123,7 @@ SHOWN = {"version": 4, "payload": "b", "paused": True}
         (("resume", "", 0), Answer(200, "", SHOWN), DONE),
     ],
 )
-async def test_answers_are_told_as_the_model_knows_them(
+async def test_http_responses_are_mapped_to_answers_of_the_model(
     what: tuple[str, str, int], answer: Answer, told: Any
 ) -> None:
     node = OneAnswer(answer)
@@ -151,7 +151,7 @@ class Links:
 
 
 def hears(links: Links, names: list[str]) -> dict[str, int]:
-    """How many nodes each one exchanges words with, itself among them."""
+    """Counts the nodes that each node reaches in both directions, including itself."""
     lost = links.lost
     return {
         one: 1 + sum(not {(one, o), (o, one)} & lost for o in names if o != one) for one in names
@@ -173,7 +173,7 @@ def hears(links: Links, names: list[str]) -> dict[str, int]:
         (STRIKES["split_one_way_ring"], 3, 1, [1, 1]),
     ],
 )
-async def test_clusters_fall_apart_in_the_shape_that_is_named(
+async def test_each_partition_has_the_shape_of_its_name(
     strike: Any, size: int, of_leader: int, of_others: list[int]
 ) -> None:
     nodes = [SimpleNamespace(name=f"n{n + 1}") for n in range(size)]

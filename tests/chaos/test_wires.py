@@ -1,4 +1,4 @@
-"""What the proxies between nodes do to bytes, on echoing listeners in place of nodes."""
+"""Tests the proxies between nodes, with echo servers in place of nodes."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_a_cut_wire_holds_what_is_sent_until_it_is_healed(
     assert wire is not None
     wire.set(cut=True)
     held = asyncio.create_task(caller.say(b"late"))
-    assert await bystander.say(b"on time") == b"on time"  # and in that time, held was not
+    assert await bystander.say(b"on time") == b"on time"  # `held` had time to finish, too
     assert not held.done()
     wire.heal()
     assert await held == b"late"
@@ -77,14 +77,14 @@ async def test_a_reset_ends_open_connections_and_permits_new_ones(wires: Wires) 
     assert await (await dialed(wires, 1)).say(b"again") == b"again"
 
 
-async def test_a_lossy_wire_loses_nothing_for_good(wires: Wires) -> None:
+async def test_a_lossy_wire_eventually_delivers_everything(wires: Wires) -> None:
     caller = await dialed(wires, 1)
     for wire in wires.around("n2"):
         wire.set(delay_s=0.001, lost=0.02)
     assert await caller.say(b"0123456789") == b"0123456789"
 
 
-async def test_a_caller_who_is_nobody_is_not_cut_off(wires: Wires) -> None:
+async def test_a_caller_that_is_not_a_node_is_not_cut_off(wires: Wires) -> None:
     for wire in wires.all:
         wire.set(cut=True)
     stranger = Caller(wires, 1)

@@ -1,4 +1,4 @@
-"""A year in seconds: nothing grows, nothing is missing, and growth would be noticed."""
+"""Tests that a simulated year leaks and loses nothing, and that growth would be detected."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from chaos.year.sizes import growing
 
 @pytest.mark.nightly
 async def test_nothing_grows_in_a_year_of_a_few_jobs(tmp_path: Path) -> None:
-    gc.freeze()  # what other tests left would be looked at every day
+    gc.freeze()  # skip other tests' objects in each simulated day's scan
     assert not await live(tmp_path, days=365, jobs_per_day=8, retention_days=30, seed=1, tell=False)
 
 
-def test_what_grows_is_told() -> None:
+def test_growth_is_reported() -> None:
     steady = [{"queue names": 1_000 + day % 3, "chunks": 400} for day in range(24)]
     assert growing(steady) == []
     leaking = [each | {"chunks": 400 + 10 * day} for day, each in enumerate(steady)]

@@ -1,4 +1,4 @@
-"""What holds for all simulations."""
+"""Disables the integrations that other tests may have set up, for every simulation test."""
 
 from __future__ import annotations
 

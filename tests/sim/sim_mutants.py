@@ -1,6 +1,6 @@
-"""Mutants: each breaks one rule of the product, for as long as a test lets it.
+"""Mutants: planted bugs that each break one rule of the product for the duration of a test.
 
-They show that the simulation would notice. Nothing in the product knows them.
+They show that the simulation detects such bugs. They are monkeypatches, not product code.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Mutant = Callable[[pytest.MonkeyPatch], None]
 
 
 def fire_without_compare(patch: pytest.MonkeyPatch) -> None:
-    """An occurrence is launched however often it is proposed."""
+    """An occurrence is launched again each time that it is proposed."""
     original = REDUCERS[FireSchedule]
 
     def fire(state: State, command: FireSchedule, effects: Effects) -> Result:
@@ -80,7 +80,7 @@ def forget_what_was_taken(patch: pytest.MonkeyPatch) -> None:
 
 
 def queue_up_again(patch: pytest.MonkeyPatch) -> None:
-    """Jobs whose assignment was refused stand behind all others."""
+    """Jobs whose assignment was refused go to the back of the queue."""
 
     def put_back(self: Lane, priority: int, jobs: Sequence[Any]) -> None:
         for job in jobs:
@@ -95,7 +95,7 @@ def keep_the_credit(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_lost_answers(patch: pytest.MonkeyPatch) -> None:
-    """Nobody asks what became of an assignment without an answer."""
+    """The dispatcher never resolves an assignment with an unknown outcome."""
 
     async def find_out(self: Dispatcher, shares: list[Any]) -> None:
         return
@@ -104,7 +104,7 @@ def ignore_lost_answers(patch: pytest.MonkeyPatch) -> None:
 
 
 def promise_the_same_credit_twice(patch: pytest.MonkeyPatch) -> None:
-    """The dispatcher gives away what new jobs were to take."""
+    """Immediate dispatch does not reserve credit, so the dispatcher uses it again."""
     original = ImmediateDispatch.assign_groups
 
     def parts(self: ImmediateDispatch, groups: Any) -> Any:
@@ -118,7 +118,7 @@ def promise_the_same_credit_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 def assign_new_jobs_twice(patch: pytest.MonkeyPatch) -> None:
-    """What the entry has assigned is sent once more, as the next attempt."""
+    """Immediate dispatch sends each assigned job a second time, as the next attempt."""
     original = ImmediateDispatch.deliver_assigned
 
     def settle(self: ImmediateDispatch, session: Session, reserved: int, result: Result) -> None:
@@ -138,7 +138,7 @@ def push_what_was_cancelled(patch: pytest.MonkeyPatch) -> None:
 
 
 def keep_missing_assignments(patch: pytest.MonkeyPatch) -> None:
-    """What a returning worker does not run stays assigned to it."""
+    """Jobs that a reconnecting worker is not running stay assigned to it."""
     original = WorkerRegistry.register
 
     async def register(
@@ -151,7 +151,7 @@ def keep_missing_assignments(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_the_last_leaders_workers(patch: pytest.MonkeyPatch) -> None:
-    """Nobody watches registered workers that do not come back."""
+    """A new leader does not detect the loss of workers that never reconnect."""
 
     async def adopt(self: FailureDetector) -> None:
         return
@@ -160,7 +160,7 @@ def forget_the_last_leaders_workers(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_due_schedules(patch: pytest.MonkeyPatch) -> None:
-    """A new leader launches only what becomes due under it."""
+    """A new leader ignores schedules that became due before its election."""
 
     async def on_start(self: Scheduler) -> None:
         self._active = True
@@ -169,7 +169,7 @@ def forget_due_schedules(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_what_was_missed(patch: pytest.MonkeyPatch) -> None:
-    """What is not launched is not written down either."""
+    """Missed occurrences are not recorded."""
     original = scheduler.command_of
 
     def command(*arguments: Any) -> FireSchedule:
@@ -180,7 +180,7 @@ def forget_what_was_missed(patch: pytest.MonkeyPatch) -> None:
 
 
 def launch_the_oldest_only(patch: pytest.MonkeyPatch) -> None:
-    """Of several occurrences of one decision the first is launched."""
+    """Only the first of several occurrences in one command is launched."""
     original = scheduler.command_of
 
     def command(*arguments: Any) -> FireSchedule:
@@ -192,22 +192,22 @@ def launch_the_oldest_only(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_what_is_late(patch: pytest.MonkeyPatch) -> None:
-    """Nothing waits for its turn after an outage."""
+    """Late occurrences are not queued for catch-up after an outage."""
     patch.setattr(fire_and_replan, "add_late", lambda *_: None)
 
 
 def let_runs_overlap(patch: pytest.MonkeyPatch) -> None:
-    """Whoever should be skipped runs."""
+    """The overlap policy `skip` behaves like `allow_all`."""
     patch.setitem(overlap.POLICIES, "skip", overlap.POLICIES["allow_all"])
 
 
 def run_once_too_often(patch: pytest.MonkeyPatch) -> None:
-    """max_executions is a bound that nobody keeps."""
+    """`max_executions` is not enforced."""
     patch.setattr(launching, "is_used_up", lambda row: False)
 
 
 def skip_what_a_pause_missed(patch: pytest.MonkeyPatch) -> None:
-    """A schedule goes on after a pause and does not say what it left out."""
+    """A resumed schedule does not record the occurrences that its pause skipped."""
     original = Planner.resume
 
     async def resume(self: Planner, *arguments: Any) -> Any:
@@ -241,7 +241,7 @@ def restore_without_ready_queues(patch: pytest.MonkeyPatch) -> None:
 
 
 def let_replicas_differ(patch: pytest.MonkeyPatch) -> None:
-    """A restored replica has lost its replicated time."""
+    """A replica that is restored from a snapshot counts one retry too many."""
     original = RaftState.restore
 
     def restore(self: RaftState, chunks: Any) -> None:

@@ -1,4 +1,4 @@
-"""Jobs that share a call, while leaders and workers die; `--world batches` has more seeds."""
+"""Simulates batched jobs while leaders and workers die. `--world batches` runs more seeds."""
 
 from __future__ import annotations
 

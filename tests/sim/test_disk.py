@@ -1,4 +1,4 @@
-"""The simulated disk: what a power loss may leave, must leave and must not leave."""
+"""Tests the simulated disk: what a power loss may, must and must not preserve."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def written(storage: MemoryStorage, data: bytes, *, name: bool = True, sync: boo
     return descriptor
 
 
-def test_what_was_synced_survives_the_worst() -> None:
+def test_synced_data_survives_the_worst_power_loss() -> None:
     storage = disk()
     written(storage, b"kept")
     storage.power_loss(Nothing())
@@ -70,7 +70,7 @@ def test_a_killed_process_leaves_everything_it_wrote() -> None:
     assert storage.read(FILE) == b"in the cache"
 
 
-def test_an_unsynced_folder_takes_what_is_in_it_along() -> None:
+def test_an_unsynced_folder_is_lost_with_its_contents() -> None:
     storage = disk()
     inner = FOLDER / "inner"
     storage.make_folder(inner)
@@ -107,7 +107,7 @@ def test_a_write_may_be_torn_at_any_byte_and_any_sector() -> None:
     assert holes > 50
 
 
-def test_names_and_contents_have_separate_fates() -> None:
+def test_names_and_contents_are_persisted_independently() -> None:
     """A renamed file may be there under either name, or with nothing in it."""
     seen = set()
     for seed in range(200):
@@ -145,7 +145,7 @@ def pull_the_plug(storage: MemoryStorage, at_operation: int) -> None:
     storage.before = before
 
 
-def test_after_the_plug_is_pulled_nothing_works() -> None:
+def test_all_operations_fail_after_a_power_cut() -> None:
     storage = disk()
     written(storage, b"x")
     pull_the_plug(storage, storage.operations)
@@ -177,7 +177,7 @@ def test_a_failed_sync_loses_the_data_although_the_next_one_succeeds() -> None:
     assert storage.read(FILE) == b"first"
 
 
-def test_a_full_disk_takes_what_fits_and_says_so() -> None:
+def test_a_full_disk_writes_what_fits_and_raises() -> None:
     storage = disk(capacity_bytes=10)
     descriptor = written(storage, b"123456")
     with pytest.raises(OSError, match="space") as caught:
@@ -202,7 +202,7 @@ def test_a_flipped_bit_stays() -> None:
     assert storage.read(FILE) == b"\x00\x08"
 
 
-def test_rot_can_be_repaired_but_what_was_written_over_it_stays() -> None:
+def test_repairing_bit_rot_keeps_later_writes() -> None:
     storage = disk()
     descriptor = written(storage, b"ab")
     repair_first, repair_second = storage.rot(FILE, 0, 0), storage.rot(FILE, 1, 0)

@@ -1,4 +1,4 @@
-"""Seeds run with fast paths on and off; `python -m chaos.sim` does that for every seed."""
+"""Runs seeds with fast paths on and off, as `python -m chaos.sim` does for every seed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_every_fast_path_is_taken_and_none_once_they_are_off(
     assert {name for each in runs for name in each.taken} == {*fast_paths.PROBES}
 
 
-def test_the_paths_are_those_of_the_manual() -> None:
+def test_the_fast_paths_match_the_list_in_the_manual() -> None:
     page = Path(__file__).parents[2] / "docs/understand/architecture.md"
     section = page.read_text(encoding="utf-8").split("\n## Fast paths")[1].split("\n## ")[0]
     assert re.findall(r"(?m)^\| \[(.+?)\]", section) == [*fast_paths.PATHS]

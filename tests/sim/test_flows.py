@@ -1,4 +1,4 @@
-"""Workflows, dependent jobs and locks under faults; `--world flows` has more seeds."""
+"""Simulates workflows, dependent jobs and locks under faults. `--world flows` runs more seeds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests import nightly
 
 
 @pytest.mark.parametrize("seed", nightly.first(2, range(1, 5)))
-def test_workflows_end_whatever_becomes_of_leaders_and_workers(seed: int) -> None:
+def test_workflows_end_although_leaders_and_workers_fail(seed: int) -> None:
     report = run_seed(seed, 0.5, flows=True)
     assert not report.failures, report.failures[:3]
-    assert report.moments  # at which a leader died
+    assert report.moments  # transitions at which a leader was killed

@@ -1,4 +1,4 @@
-"""How fast pods come and go by `config/kubernetes/keda.yaml`."""
+"""Tests how fast `config/kubernetes/keda.yaml` scales pods up and down."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from quorate.testing.simulation.virtual_time_loop import VirtualLoop, close
 
 
 def sizes(*values: tuple[float, float | None]) -> list[tuple[float, int]]:
-    """When the pool has had another size, while the trigger finds each value for so long."""
+    """Returns each (time, new pool size), given the trigger's values as (seconds, value)."""
     loop, found = VirtualLoop(), list[tuple[float, int]]()
     value: float | None = 0
 
@@ -33,12 +33,12 @@ def sizes(*values: tuple[float, float | None]) -> list[tuple[float, int]]:
     return found
 
 
-def test_all_pods_are_asked_for_with_the_second_look() -> None:
+def test_all_pods_are_requested_by_the_second_poll() -> None:
     (_, first), (at_s, second) = sizes((60, 83))
     assert (first, second) == (1, 83) and at_s <= 2 * SYNC_S
 
 
-def test_pods_go_after_ten_calm_minutes_and_not_while_nobody_answers() -> None:
+def test_pods_are_removed_after_ten_idle_minutes_but_not_during_an_outage() -> None:
     (_, _), (_, most), (gone_s, none) = sizes((60, 20), (500, None), (1_300, 0))
     assert (most, none) == (20, 0) and gone_s >= 600
     assert [count for _, count in sizes((60, 20), (500, 0), (60, 20))] == [1, 20]

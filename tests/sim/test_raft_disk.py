@@ -1,4 +1,4 @@
-"""What the simulation believes of a disk: the synced bytes, whatever the node says."""
+"""Tests the simulation's view of a node's durable log, which trusts only synced bytes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def entry(index: int, term: int) -> list[bytes]:
     return binary_format.record(binary_format.ENTRY, index, term, b"\x00work")
 
 
-def test_a_platter_begins_with_what_is_durable_only() -> None:
+def test_the_durable_log_starts_with_synced_records_only() -> None:
     storage = MemoryStorage()
     files = journal(storage)
     files.append(batch(binary_format.hard_state(3, "n2"), entry(2, 3)))
@@ -47,7 +47,7 @@ def test_a_platter_begins_with_what_is_durable_only() -> None:
     assert (durable_log.term, durable_log.vote, durable_log.damage) == (3, "n2", "")
 
 
-def test_a_platter_follows_cuts_and_resets() -> None:
+def test_the_durable_log_follows_truncations_and_resets() -> None:
     storage = MemoryStorage()
     journal(storage)
     durable_log = DurableLog(storage, FOLDER, CLUSTER)
@@ -58,7 +58,7 @@ def test_a_platter_follows_cuts_and_resets() -> None:
     assert (durable_log.first, durable_log.last, durable_log.term_at(9)) == (9, 10, 2)
 
 
-def test_a_sync_that_saved_nothing_is_not_believed() -> None:
+def test_a_sync_without_fsync_makes_nothing_durable() -> None:
     storage = MemoryStorage()
     files = journal(storage, fsync=False)
     durable_log = DurableLog(storage, FOLDER, CLUSTER)
@@ -68,7 +68,7 @@ def test_a_sync_that_saved_nothing_is_not_believed() -> None:
     assert durable_log.last == 1
 
 
-def test_damage_is_done_only_where_it_must_be_noticed() -> None:
+def test_corruption_of_any_needed_byte_is_detected() -> None:
     storage = MemoryStorage()
     files = journal(storage)
     for index in (2, 3):

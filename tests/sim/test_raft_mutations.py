@@ -1,7 +1,7 @@
-"""The simulation of consensus misses a guard that is switched off: what never fails checks nothing.
+"""Tests that the Raft simulation fails when a safety guard is switched off.
 
-The table of all guards is in cluster/consensus/pysyncobj_safety_guards.py; here is one guard for
-each kind of watching, of those that a seed or two are enough for.
+cluster/consensus/pysyncobj_safety_guards.py lists all guards. This file covers each kind of check
+with guards whose absence shows within a seed or two.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from cluster.consensus.pysyncobj_safety_guards import GUARDS
 
 SEEDS_MAX = 15
 SOON = (
-    "a2_keep_matching",  # logs compared
-    "a4_ack_term",  # what a leader counts
+    "a2_keep_matching",  # found by comparing logs
+    "a4_ack_term",  # the acks that a leader counts
     "a5_keep_suffix",
     "a5_snapshot_age",
     "a6_members_only",
@@ -34,15 +34,15 @@ SOON = (
     "c3_higher_term",
     "c7_whole_term",
     "c8_bounds",
-    "a5_verify_first",  # what gets a name
-    "aba_durable",  # what is on the durable log
+    "a5_verify_first",  # which snapshots are installed
+    "aba_durable",  # the content of the durable log
     "b1_settle",
     "b3_align",
     "b7_checksums",  # damage at rest
     "b8_full_disk",
     "c1_total_apply",
     "c5_keep_transfer",
-    "apply_slice",  # time of a turn
+    "apply_slice",  # the duration of a turn of the event loop
     "flow_window",
 )
 
@@ -51,7 +51,7 @@ SOON = (
     "guard",
     [*SOON, pytest.param("a10_read_index", marks=pytest.mark.nightly)],  # needs long histories
 )
-def test_a_guard_that_is_off_is_missed(guard: str) -> None:
+def test_a_disabled_guard_is_detected(guard: str) -> None:
     assert hunt(guard, 1, SEEDS_MAX).seeds, f"{SEEDS_MAX} seeds do without {guard}"
 
 

@@ -1,4 +1,4 @@
-"""The simulated surroundings do what they claim: late is not never, and order is kept."""
+"""Tests the Raft simulation's event loop, network and register model."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cluster.consensus.network.message_format import HigherTerm
 
 
 class Someone:
-    """A being that only counts its moves."""
+    """A fake simulated process that only counts its callbacks."""
 
     def __init__(self, name: str = "n1:1") -> None:
         self.id = name
@@ -65,7 +65,7 @@ class Pair:
         run_for(self.loop, 1.0)
 
     def terms(self) -> list[int]:
-        """What the second one got, in order."""
+        """Returns the terms of the messages that the second end received, in order."""
         inbox = self.ends[1].inbox
         return [event.message.term for event in inbox if isinstance(event, Received)]
 
@@ -100,7 +100,7 @@ def test_a_reset_loses_what_is_in_flight_and_tells_both_sides() -> None:
     pair.loop.close()
 
 
-def test_who_may_write_again_is_woken_in_its_own_name() -> None:
+def test_a_blocked_sender_is_woken_in_its_own_context() -> None:
     pair = Pair()
     woken: list[Any] = []
     end = pair.ends[0]
@@ -118,7 +118,7 @@ def test_a_link_whose_first_bytes_are_early_comes_up_once() -> None:
     for _ in range(20):
         before = [len(end.inbox) for end in pair.ends]
         pair.fabric.reset_between("a:1", "b:1")
-        for _ in range(800):  # each speaks as soon as it can
+        for _ in range(800):  # each end sends as soon as it can
             run_for(pair.loop, 0.001)
             pair.ends[0].send("b:1", HigherTerm(1))
             pair.ends[1].send("a:1", HigherTerm(1))

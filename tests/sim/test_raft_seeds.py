@@ -1,4 +1,4 @@
-"""Whole histories of consensus under faults; `SEEDS=1000 pytest tests/sim` for a longer hunt."""
+"""Simulates Raft under faults. `SEEDS=1000 pytest tests/sim` runs more seeds."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_raft_keeps_its_promises(seed: int) -> None:
 @pytest.mark.parametrize(
     "seed", [50000559, 50003663, 50004603, 50004733, 60003118, 60003154, 71000739]
 )
-def test_what_failed_once_is_good(seed: int) -> None:
+def test_seeds_that_once_failed_pass(seed: int) -> None:
     assert not run_seed(seed, 6.0).failures
 
 
@@ -45,8 +45,8 @@ def test_a_stop_that_leaves_its_journal_unwritten_is_noticed(
     assert any("which was durable" in "".join(report.failures) for report in reports)
 
 
-def test_a_disk_that_is_lost_is_missed_and_replaced() -> None:
-    """A7: nobody may count the empty one that is started in its place."""
+def test_a_lost_disk_is_detected_and_replaced() -> None:
+    """A7: the empty node that starts in its place must not count towards a quorum."""
     shape = Shape(members=3, spares=0, scripts=("lost_disk",))
     reports = [run_seed(seed, 4.0, shape=shape) for seed in range(1, 4)]
     assert [report.failures for report in reports] == [[], [], []]
@@ -54,7 +54,7 @@ def test_a_disk_that_is_lost_is_missed_and_replaced() -> None:
 
 
 def test_a_seed_is_one_history() -> None:
-    """Also in another process, whose sets have another order."""
+    """This also holds in another process, whose hash seed orders sets differently."""
     first, other = run_seed(7, 4.0), run_seed(8, 4.0)
     assert first.digest != other.digest
     assert first.acknowledged + other.acknowledged > 20

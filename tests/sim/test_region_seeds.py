@@ -1,4 +1,4 @@
-"""Histories of a cluster in two regions. `python -m chaos.sim --world regions` runs many more."""
+"""Simulates a cluster in two regions. `python -m chaos.sim --world regions` runs more seeds."""
 
 from __future__ import annotations
 

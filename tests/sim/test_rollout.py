@@ -1,6 +1,5 @@
-"""Two releases in one cluster: no node ever meets what its release cannot read, and who would see
-otherwise. More of them: `python -m chaos.sim --world rollout --seeds 200`.
-"""
+"""Tests that, in a cluster of two releases, no node receives data that it cannot read, and that the
+simulation would detect it. For more seeds: `python -m chaos.sim --world rollout --seeds 200`."""
 
 from __future__ import annotations
 
@@ -35,14 +34,14 @@ def test_nodes_of_two_releases_serve_one_cluster() -> None:
 
 
 def propose_without_asking(patch: pytest.MonkeyPatch) -> None:
-    """A new leader uses what its release can do, whoever follows."""
+    """A leader proposes new commands without checking the feature level."""
     patch.setattr(immediate_dispatch, "RUNS_LEVEL", 0)
     patch.setattr(Proposer, "_require_level", lambda self, commands: None)
     patch.setattr("chaos.sim.rollout.Rollout.proposed", lambda *_: None)
 
 
 def raise_without_asking(patch: pytest.MonkeyPatch) -> None:
-    """The leader takes its own release for everybody's."""
+    """The leader assumes that all members run its own release."""
 
     def levels(self: RaftState) -> list[MemberLevels]:
         return [MemberLevels(self.node_id, self.support)]
@@ -51,12 +50,12 @@ def raise_without_asking(patch: pytest.MonkeyPatch) -> None:
 
 
 def go_on_whatever_the_level(patch: pytest.MonkeyPatch) -> None:
-    """An old release is started on a raised cluster, and takes part."""
+    """An old release joins a cluster whose feature level it does not support."""
     patch.setattr("cluster.raft_state.refusal", lambda level, highest: "")
     patch.setattr("cluster.machine.snapshot.refusal", lambda level, highest: "")
 
 
-# What is complained about, and where the search begins, so that CI does not wait.
+# Each mutant with its expected failure, and a first seed that finds it quickly.
 MUTANTS: tuple[tuple[Mutant, str, int], ...] = (
     (propose_without_asking, "met AssignRun", 2),
     (raise_without_asking, f"the level was raised to {NEW} without", 1),

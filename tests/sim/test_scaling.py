@@ -1,4 +1,4 @@
-"""Whether pools grow in time and shrink without harm; every day only the shortest scenario."""
+"""Tests that pools grow in time and shrink safely. All but the shortest scenario are nightly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole histories under faults; `SEEDS=1000 pytest tests/sim` for a longer hunt."""
+"""Simulates a whole cluster under faults. `SEEDS=1000 pytest tests/sim` runs more seeds."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_nothing_is_lost_or_done_twice(seed: int) -> None:
-    """As the simulation grows, the histories of seeds change: tests/actors tells again, distilled,
-    what failing ones showed."""
+    """A seed's history changes as the simulation grows, so the bugs that seeds have found have
+    their own regression tests in tests/actors."""
     report = run_seed(seed, MINUTES)
     assert not report.failures, (
         f"{report.failures[:3]}; replay: python -m chaos.sim --world jobs --seed {seed}"
@@ -29,8 +29,8 @@ def test_nothing_is_lost_or_done_twice(seed: int) -> None:
     )
 
 
-def test_occurrences_run_once_or_are_written_down_once() -> None:
-    """Two hundred schedules for a quarter of an hour; `--world times` has more of both."""
+def test_each_occurrence_runs_once_or_is_recorded_as_omitted() -> None:
+    """Runs 200 schedules for 15 minutes. `--world times` runs more of them for longer."""
     report = run_seed(3, 15.0, stage=lambda rng: many(rng, 200))
     assert not report.failures, report.failures[:3]
     assert report.launched > 500
@@ -39,17 +39,17 @@ def test_occurrences_run_once_or_are_written_down_once() -> None:
 
 @pytest.mark.parametrize("seed", nightly.first(1, [1, 2, 3, 105, 302]))
 def test_nothing_is_lost_while_all_clocks_are_wrong(seed: int) -> None:
-    """They are followed for a while, and time is set back."""
+    """The cluster follows the wrong clocks for a while, and then its time is set back."""
     assert run_seed(seed, MINUTES if seed < 100 else 2.0, wanders=True).failures == []
 
 
-def test_one_node_and_five_nodes() -> None:
+def test_clusters_of_one_and_five_nodes_keep_their_invariants() -> None:
     for nodes in (1, 5):
         assert run_seed(1, MINUTES, nodes=nodes).failures == []
 
 
 def test_a_seed_is_one_history() -> None:
-    """Also in another process, whose sets have another order."""
+    """This also holds in another process, whose hash seed orders sets differently."""
     first, other = run_seed(7, 0.2), run_seed(8, 0.2)
     assert first.entries > 100
     assert first.digest != other.digest

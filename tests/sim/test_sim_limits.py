@@ -1,4 +1,4 @@
-"""Limits while leaders die between taking a place and giving it back; `--world limits` has more."""
+"""Simulates limits while leaders die between acquire and release. `--world limits` runs more."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_no_limit_is_exceeded_and_every_job_ends(seed: int) -> None:
     assert not report.failures, report.failures[:3]
 
 
-def test_who_counts_would_notice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checker_detects_an_exceeded_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cluster.machine.limits.table.Limit.headroom", lambda *_: COUNT_MAX)
     monkeypatch.setattr(
         "cluster.machine.limits.table.Limits.allows_one_more", lambda *_, **__: True

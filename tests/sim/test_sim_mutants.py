@@ -1,4 +1,4 @@
-"""The simulation finds mutants: a checker that never fails checks nothing."""
+"""Tests that the simulation detects each planted bug of sim_mutants.py."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from chaos.sim.world import run_seed
 
 SEEDS_MAX = 40
 MINUTES = 1.0
-# Where the search begins for faults that need a rare coincidence, so that CI does not wait.
+# The first seed for mutants that need a rare coincidence, so that they are found quickly.
 BEGIN = {
     "keep_missing_assignments": 4,
     "keep_the_credit": 7,
@@ -20,7 +20,7 @@ BEGIN = {
 }
 
 
-# Found after seconds of search only: `make nightly` looks for these.
+# These take seconds to find, so only `make nightly` runs them.
 SLOW = {
     "fire_without_compare",
     "forget_the_last_leaders_workers",

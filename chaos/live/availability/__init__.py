@@ -1,1 +1,1 @@
-"""How long each fault keeps a cluster under load from taking jobs and from starting them."""
+"""Measures how long each fault keeps a cluster under load from accepting and starting jobs."""

@@ -1,10 +1,10 @@
-"""How long faults keep a cluster from taking and starting jobs, for docs/judge/reliability.md.
+"""Measures how long faults stop submissions and job starts, for docs/judge/reliability.md.
 
     python -m chaos.live.availability --fault leader-kill --repetitions 30 --rate 500
     python -m chaos.live.availability --repetitions 30 --page      # all faults; about an hour
 
-Figures go to a JSON file, those of a fault in place of its older ones; `--page` writes table and
-plot of all that is in the file into the documentation.
+The results go to a JSON file, where they replace earlier results of the same fault. `--page` writes
+a table and a plot of the whole file into the documentation.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def main() -> int:
     parser.add_argument("--figures", type=Path, default=FIGURES, help="the JSON file")
     parser.add_argument("--page", action="store_true", help="write table and plot")
     arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no process is left behind
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up child processes
     chosen = {"all": list(ILLS), "none": []}.get(arguments.fault, [arguments.fault])
     figures, failed = read(arguments.figures), []
     for name in chosen:
@@ -92,7 +92,7 @@ def read(file: Path) -> dict[str, Measured]:
 
 
 def write(file: Path, figures: dict[str, Measured]) -> None:
-    """One line a fault, so that differences can be read."""
+    """Writes one line per fault, so that diffs are readable."""
     lines = [msgspec.json.encode(figures[name]).decode() for name in ILLS if name in figures]
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text("[\n" + ",\n".join(lines) + "\n]\n")

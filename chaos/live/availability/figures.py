@@ -11,15 +11,15 @@ QUANTILES = (0.5, 0.9, 0.99)
 
 
 class Outage(Struct):
-    """One repetition: the longest time without a submission that was accepted, and without a job
-    that began, from the fault until all was well again."""
+    """One repetition: the longest gaps between accepted submissions and between job starts, from
+    the start of the fault until the cluster has recovered."""
 
     submissions_ms: float
     starts_ms: float
 
 
 class Measured(Struct):
-    """One fault, all its repetitions. `load` is the machine's when it was begun and ended."""
+    """All repetitions of one fault. `load` is the machine's load average before and after."""
 
     fault: str
     about: str
@@ -36,5 +36,5 @@ class Measured(Struct):
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """Nearest rank."""
+    """Uses the nearest-rank method."""
     return sorted(values)[max(math.ceil(share * len(values)), 1) - 1]

@@ -1,4 +1,4 @@
-"""The faults that are measured: what is done, for how long, and what its cluster needs for it."""
+"""The faults that are measured, with their durations and the cluster setup that they need."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ SLOW_S = 0.2
 
 @dataclass(frozen=True)
 class Ill:
-    """`seconds`: how long it lasts, or how long a process is away."""
+    """A fault. `seconds` is how long it lasts, or how long a process stays down."""
 
     about: str
     strike: Strike
     seconds: float
     wires: bool = False
-    hurt: bool = False  # the node must be one whose disk can be made ill
+    hurt: bool = False  # needs faulty_node.py, which injects disk and clock faults
 
 
 async def slow_disk(field: Field, seconds: float) -> None:

@@ -1,8 +1,8 @@
-"""A steady stream of jobs from many clients, and when each of them was told that it was taken.
+"""Submits a steady stream of jobs from many clients, and records when each is acknowledged.
 
-A client asks at its own beats, the beats of all are spread evenly; while it waits for an answer
-its beats are left out, so that an outage is not followed by a flood. It repeats a request under its
-key, at the next node, until somebody answers.
+Each client submits at a fixed interval, and the clients are evenly staggered. A client skips its
+ticks while it waits for a response, so that no burst follows an outage. It retries a request at the
+next node, with the same idempotency key, until a node responds.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ class Load:
     def __init__(
         self, asker: Asker, rate: float, batch: int = BATCH, *, is_counted: bool = False
     ) -> None:
-        """`rate`: jobs a second, of all clients together. Counted: of jobs that do nothing the
-        answers are not kept and no run is written down, so that tens of thousands a second can be
-        told from lost ones by their number alone."""
+        """`rate` is the jobs per second of all clients together. With `is_counted`, the jobs are
+        no-ops and neither responses nor attempts are recorded. Lost jobs are then detected by count
+        alone, which allows tens of thousands of jobs per second."""
         self._asker = asker
         self._batch = batch
         self._is_counted = is_counted
@@ -36,7 +36,7 @@ class Load:
         self.accepted_s: list[float] = []  # by the monotonic clock
         self.told = Told()
         self.acknowledged = 0  # jobs
-        self.is_held_back = False  # set by who sees that jobs come faster than they are run
+        self.is_held_back = False  # set by the caller to pause submissions while a backlog grows
         self.repeated = 0
 
     def start(self) -> None:
@@ -47,12 +47,12 @@ class Load:
         ]
 
     async def stop(self) -> None:
-        """Every request that was sent has its answer."""
+        """Stops the clients, and waits until every request has its response."""
         self._stopped = True
         await asyncio.gather(*self._clients)
 
     def check(self) -> None:
-        """Raises what a client raised."""
+        """Re-raises the exception of a client that has failed."""
         for client in self._clients:
             if client.done():
                 client.result()

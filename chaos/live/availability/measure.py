@@ -1,4 +1,4 @@
-"""One fault, again and again, on a cluster under load."""
+"""Injects one fault repeatedly into a cluster under load, and measures the outages."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from chaos.live.processes import NODE
 from chaos.live.scenario import ClusterPart
 from quorate.drill import journal
 
-# As shipped, but for snapshots so small that a killed node is back soon.
+# Default settings, except for frequent snapshots, which let a killed node restart quickly.
 FLAGS = ["--snapshot-journal-mb", "2"]
 SLOTS = 50
 PATIENCE_S = 90.0
-QUIET_S = (0.3, 0.9)  # before a fault: so it meets the heartbeats at any phase
-PROGRESS = 20  # submissions after a fault before it counts as over
+QUIET_S = (0.3, 0.9)  # random pause, so that faults hit every phase of the heartbeat
+PROGRESS = 20  # submissions that must be accepted before a fault counts as over
 LAG_ENTRIES = 200
 WAITING_JOBS = 200
 
@@ -35,7 +35,7 @@ class Rig:
     def __init__(
         self, field: Field, load: Load, ill: Ill, waiting_jobs: int = WAITING_JOBS
     ) -> None:
-        """`waiting_jobs`: fewer than so many wait or run when all is well."""
+        """The cluster counts as healthy with fewer than `waiting_jobs` unfinished jobs."""
         self._field = field
         self._cluster = field.cluster
         self._load = load
@@ -44,7 +44,7 @@ class Rig:
         self.windows_s: list[tuple[float, float]] = []
 
     async def strike(self) -> None:
-        """Once: from calm to calm."""
+        """Injects the fault once. Waits for a healthy cluster before and after."""
         await self.calm()
         await asyncio.sleep(self._field.rng.uniform(*QUIET_S))
         from_s = time.monotonic()
@@ -60,13 +60,13 @@ class Rig:
         self.windows_s.append((from_s, time.monotonic()))
 
     async def calm(self) -> None:
-        """All nodes are ready and follow closely, and nothing waits for long."""
+        """Waits until all nodes are ready and caught up, and the backlog is small."""
         await self._cluster.ready(PATIENCE_S)
 
         async def level() -> bool:
             members = (await self._cluster.get("/v1/cluster"))["members"]
             indexes = [member["match_index"] for member in members]
-            if None in indexes:  # of a follower's view
+            if None in indexes:  # a follower answered, so ask the leader
                 leader = await self._cluster.leader()
                 status = await self._cluster.get("/v1/cluster", leader)
                 indexes = [member["match_index"] or 0 for member in status["members"]]
@@ -81,7 +81,7 @@ class Rig:
         await self._cluster.until(served, "few jobs to wait", PATIENCE_S)
 
     async def finished(self) -> int:
-        """Ends the load; how many jobs the cluster has completed once nothing is left."""
+        """Stops the load, waits for all jobs, and returns the number that completed."""
         await self._load.stop()
         return (await self._cluster.finished(PATIENCE_S))["completed"]
 
@@ -97,7 +97,7 @@ class Rig:
 async def measure(
     name: str, ill: Ill, repetitions: int, rate: float, folder: Path, seed: int = 1
 ) -> Measured:
-    """The whole of it in `folder`, which is used for nothing else."""
+    """Runs the whole measurement in `folder`, which must be used for nothing else."""
     at, load_before = datetime.now(UTC).isoformat(timespec="seconds"), os.getloadavg()[0]
     part = ClusterPart(slots=SLOTS, wires=ill.wires, protocols=("stream",))
     program = PROGRAM if ill.hurt else NODE

@@ -11,7 +11,7 @@ from chaos.live.availability.figures import QUANTILES, Measured, quantile
 BEGIN, END = "<!-- availability: begin -->", "<!-- availability: end -->"
 PICTURE = "![The longest silences after each fault](../img/availability.svg)"
 HEAD = "| fault | none accepted, s: p50 | p99 | none started, s: p50 | p99 |"
-# Of the plot, in pixels.
+# The dimensions of the plot, in pixels.
 WIDTH, LEFT, RIGHT, TOP, ROW, BAR = 900, 330, 30, 60, 46, 14
 COLOURS = {"submissions": "#2f6f9f", "starts": "#c4773b"}
 TICKS_MS = (10, 30, 100, 300, 1_000, 3_000, 10_000)
@@ -30,7 +30,7 @@ def table(told: Sequence[Measured]) -> str:
 
 
 def circumstances(told: Sequence[Measured]) -> str:
-    """What holds for the whole table; what became of the jobs of one fault is in the JSON file."""
+    """Returns the summary below the table. The job counts per fault are in the JSON file."""
     loads = [load for each in told for load in each.load] or [0.0]
     rates = sorted({f"{each.rate:g}" for each in told})
     times = sorted({len(each.outages) for each in told})
@@ -47,7 +47,7 @@ def circumstances(told: Sequence[Measured]) -> str:
 
 
 def fill(text: str, told: Sequence[Measured]) -> str:
-    """The page with a new table. Raises ValueError where the marks are missing."""
+    """Returns the page with a new table. Raises ValueError if the markers are missing."""
     before, begin, rest = text.partition(BEGIN)
     _, end, after = rest.partition(END)
     if not begin or not end:

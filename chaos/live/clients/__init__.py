@@ -1,1 +1,1 @@
-"""Clients that write down what they were told."""
+"""Clients that record every request and response for later checks."""

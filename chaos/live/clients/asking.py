@@ -1,7 +1,7 @@
-"""One HTTP request to one node, sorted by what its sender may believe afterwards.
+"""Sends one HTTP request to one node, and classifies it as answered, not applied or unknown.
 
-Never repeats anything: a history needs to know of every single request. What may repeat is
-`insist`, for requests that carry an idempotency key.
+`ask` never retries, because the history must contain every request. Only `insist` retries, and it
+is for requests that carry an idempotency key.
 """
 
 from __future__ import annotations
@@ -19,31 +19,31 @@ import msgspec
 
 from cluster.api.http.forwarding import disable_retry
 
-# Refused before anything reached the log.
+# Error codes of requests that were refused before anything reached the log.
 NOT_APPLIED = frozenset({"no_quorum", "not_leader", "overloaded", "not_ready", "disk_full"})
 ANSWER_S = 1.5
 PAUSE_S = 0.02
 
 
 class Unknown(Exception):
-    """No answer, or none that tells: the request may be applied now, later or never."""
+    """There was no conclusive response: the request may be applied now, later or never."""
 
 
 class NotApplied(Exception):
-    """It was refused before it could do anything."""
+    """The request was refused before it could have any effect."""
 
 
 @dataclass(frozen=True)
 class Answer:
     status: int
-    code: str  # of the problem document, "" for a success
+    code: str  # the error code of the problem document, or "" for a success
     body: Any
-    index: int = 0  # of the log, which the answering node had applied
+    index: int = 0  # the log index that the responding node had applied
 
 
 @dataclass
 class Asker:
-    """The conversation of all clients with one cluster, and what was counted of it."""
+    """The HTTP session that all clients of a cluster share, with counts of error responses."""
 
     session: aiohttp.ClientSession
     urls: list[str]
@@ -60,7 +60,7 @@ class Asker:
         answer_s: float = ANSWER_S,
         version: int = 0,
     ) -> Answer:
-        """A definite answer. Raises NotApplied or Unknown. With a `version`, only of that one."""
+        """Returns a definite answer, or raises NotApplied or Unknown. `version` sets If-Match."""
         headers = {"Content-Type": "application/json"} if body is not None else {}
         if version:
             headers["If-Match"] = f'"{version}"'
@@ -98,7 +98,7 @@ class Asker:
     async def insist(
         self, rng: Random, method: str, path: str, body: object, key: str, patience_s: float
     ) -> Answer | None:
-        """Asks one node after another until one answers; None when patience ends."""
+        """Tries one node after another until one answers. Returns None after `patience_s`."""
         loop = asyncio.get_running_loop()
         give_up_s = loop.time() + patience_s
         at = rng.randrange(len(self.urls))
@@ -113,7 +113,7 @@ class Asker:
 
 @asynccontextmanager
 async def asker_of(urls: Iterable[str]) -> AsyncIterator[Asker]:
-    """For as many requests at a time as its clients like, each sent once."""
+    """Yields an Asker without a connection limit and without automatic retries."""
     connector = aiohttp.TCPConnector(limit=0)
     async with aiohttp.ClientSession(connector=connector, middlewares=(disable_retry,)) as session:
         yield Asker(session, [*urls])

@@ -1,4 +1,4 @@
-"""Schedules that fire all the time, one of each way to treat what is missed or overlaps."""
+"""Schedules that fire constantly, with different catch-up and overlap policies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def make(asker: Asker) -> None:
 
 
 async def pause(asker: Asker) -> None:
-    """So that what is still to come is not owed."""
+    """Pauses all schedules, so that no further occurrences become due."""
     for name in SCHEDULES:
         path = f"/v1/schedules/{name}/pause"
         await _ask(asker, path, {"note": "the run is over"}, f"pause {name}")

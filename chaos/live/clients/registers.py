@@ -1,8 +1,8 @@
-"""Schedules used as registers, and the model that their histories must fit.
+"""Uses schedules as registers, and checks that their histories are linearizable.
 
-A schedule that never fires is a register with four operations: create it (unless it is there),
-delete it (if it is there), write its note by pausing it, read it. Every request is sent once, so
-that what got no answer is known to be of unknown outcome.
+A schedule that never fires is a register with four operations: create (if it is absent), delete (if
+it exists), write (pause it with a note) and read. Every request is sent only once, and a request
+without a response is recorded with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from chaos.linearizable import (
 from chaos.live.clients.asking import Asker, NotApplied, Unknown
 
 CENTURY_S = 86_400 * 365.0
-OPERATIONS_MAX = 120  # then a register retires and is checked: the search grows with its history
+OPERATIONS_MAX = 120  # then a register is retired, because long histories are slow to check
 UNANSWERED_MAX = 10
 THINK_S = (0.0, 0.06)
 
@@ -67,14 +67,14 @@ class Register:
 
 
 class Registers:
-    """Some registers in use at a time, and clients that work on them."""
+    """A few active registers, and the clients that operate on them."""
 
     model: Model = staticmethod(schedule_model)
 
     def __init__(
         self, asker: Asker, seed: int, width: int = 3, *, reads: bool, prefix: str = "r"
     ) -> None:
-        """`prefix` is what the names of these schedules begin with."""
+        """The ids of the schedules start with `prefix`."""
         self._asker = asker
         self._seed = seed
         self._prefix = prefix
@@ -121,7 +121,7 @@ class Registers:
     async def _record(
         self, register: Register, who: str, what: tuple[Hashable, ...], asked: Awaitable[Hashable]
     ) -> Hashable | None:
-        """The answer, if there is one."""
+        """Adds the operation to the history, and returns its answer or None."""
         loop = asyncio.get_running_loop()
         called = loop.time()
         self.operations += 1
@@ -142,7 +142,7 @@ class Registers:
         if kind == "create":
             body = {"id": key, "name": "never", "every_seconds": CENTURY_S, "payload": value}
             answer = await ask(url, "POST", "/v1/schedules", body)
-            # unknown_schedule: created, and deleted again before its answer was made.
+            # unknown_schedule: it was created, but deleted before the response was built.
             return {"": "done", "unknown_schedule": "done", "conflict": "exists"}[answer.code]
         if kind == "delete":
             answer = await ask(url, "DELETE", path)
@@ -157,16 +157,16 @@ class Registers:
         return (answer.body["payload"], answer.body["note"] or "")
 
     def check_retired(self) -> None:
-        """Searches what has retired since the last call; what does not fit is in `faults`."""
+        """Checks the registers retired since the last call, and adds violations to `faults`."""
         retired, self._retired = self._retired, []
         for register in retired:
-            if register.under_way:  # its history lacks an operation that may explain others
+            if register.under_way:  # an operation in flight may explain the others
                 self._retired.append(register)
             else:
                 self._check(register)
 
     def check_all(self) -> None:
-        """The clients must have ended."""
+        """Checks all remaining registers. The clients must have stopped."""
         self._retired += self._live
         self._live = []
         self.check_retired()

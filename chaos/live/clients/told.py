@@ -1,8 +1,8 @@
-"""What clients were told, each thing with the stretch of the log that it is in: the record of every
-harness, and what its judges go by.
+"""The record of requests and responses that every harness keeps and its checkers read.
 
-Plain data without a process behind it, so that tests can doctor it. Moments are milliseconds, since
-the epoch or since the machine started; where power is lost, positions in the log of operations.
+Each entry has the range of log indexes in which it took effect. The record is plain data, so tests
+can alter it. Timestamps are milliseconds since the epoch or since boot. In power-loss tests they
+are positions in the log of disk operations.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Any
 from quorate.drill.journal import Run
 
 NEVER = 1 << 62
-CLOCK_MS = 50  # processes of one machine read one clock, but round it and wait for each other
+CLOCK_MS = 50  # tolerance for rounding and scheduling delays between processes on one machine
 
 
 @dataclass(frozen=True)
 class Window:
-    """A request got into the log behind the entry `after`, which somebody knew before it was sent,
-    and at `by` at the latest, which its answer named. Without an answer it may come at any time."""
+    """Bounds on when a request entered the log: after index `after`, which was known before it was
+    sent, and at the latest at index `by` from its response. Without a response, `by` is NEVER."""
 
     sent: int
     after: int = 0
@@ -30,30 +30,30 @@ class Window:
 
 @dataclass(frozen=True)
 class Cut:
-    """The moment up to which a cluster's log is there: the entry, the replicated time there, and
-    the time that was asked for (0: none was)."""
+    """The point up to which a cluster's log survives: the log index, the replicated time at that
+    index, and the time that a restore asked for (0 if none)."""
 
     index: int
     now: int
     until: int = 0
 
     def has(self, window: Window) -> bool:
-        """Acknowledged at or before the moment."""
+        """Whether the request was acknowledged at or before the cut."""
         return window.by <= self.index or window.answered + CLOCK_MS <= self.until
 
     def lacks(self, window: Window) -> bool:
-        """Asked for after the moment only."""
+        """Whether the request was certainly sent after the cut."""
         return window.after >= self.index or window.sent > self.now + CLOCK_MS
 
 
-WHOLE = Cut(NEVER - 1, NEVER, NEVER - 1)  # of a cluster that lost nothing
+WHOLE = Cut(NEVER - 1, NEVER, NEVER - 1)  # for a cluster that lost nothing
 
 
 @dataclass(frozen=True)
 class Submission:
-    """One request for jobs over all its repetitions; `marks` are their payloads. `answers` has the
-    ids that each answer named. `existed`: another job held the unique key, and was named instead.
-    `sent` is the body, to ask once more."""
+    """One submission with all its retries. `marks` are the jobs' payloads, and `answers` has the
+    ids from each response. `existed` means that another job held the unique key and was returned
+    instead. `sent` is the request body, kept for resending."""
 
     window: Window
     key: str
@@ -66,7 +66,7 @@ class Submission:
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """Empty when nobody answered."""
+        """The job ids from the first response, or () if there was none."""
         return self.answers[0] if self.answers else ()
 
     def __str__(self) -> str:
@@ -76,7 +76,7 @@ class Submission:
 
 @dataclass(frozen=True)
 class Ending:
-    """Somebody saw that a job had ended, and how."""
+    """A client's observation that a job has ended, with the outcome."""
 
     window: Window
     job_id: str
@@ -87,7 +87,7 @@ class Ending:
 
 @dataclass(frozen=True)
 class Act:
-    """What was done to a job: `cancel`, `replay`, `purge`. `is_done` is None without an answer."""
+    """A `cancel`, `replay` or `purge` of a job. `is_done` is None if there was no response."""
 
     window: Window
     kind: str
@@ -97,8 +97,8 @@ class Act:
 
 @dataclass(frozen=True)
 class Version:
-    """A schedule or calendar since one change: its content, None once it is deleted. The last one
-    `is_unknown` if its change got no answer: nobody asked for another one then."""
+    """A schedule or calendar after one change. `content` is None after a deletion. `is_unknown`
+    means that the change got no response, after which the client makes no further changes."""
 
     window: Window
     content: Any
@@ -108,21 +108,21 @@ class Version:
 
 @dataclass
 class Told:
-    """By everybody, in the order in which they were answered."""
+    """The responses of all clients, in the order in which they arrived."""
 
     submissions: list[Submission] = field(default_factory=list)
     endings: list[Ending] = field(default_factory=list)
     acts: list[Act] = field(default_factory=list)
     schedules: dict[str, list[Version]] = field(default_factory=dict)
     calendars: dict[str, list[Version]] = field(default_factory=dict)
-    runs: list[Run] = field(default_factory=list)  # by workers, on the clock of `runs_from_ms`
-    runs_from_ms: int = 0  # the moment of second 0 in `runs`
+    runs: list[Run] = field(default_factory=list)  # in seconds since `runs_from_ms`
+    runs_from_ms: int = 0  # the timestamp of second 0 in `runs`
 
     def begun_ms(self, run: Run) -> int:
         return self.runs_from_ms + round(run.begun_s * 1000)
 
     def ended_ms(self, run: Run) -> int:
-        """NEVER if its worker was killed in it."""
+        """Returns NEVER if the worker was killed during the run."""
         return NEVER if run.ended_s is None else self.runs_from_ms + round(run.ended_s * 1000)
 
     def runs_by_job(self) -> dict[str, list[Run]]:
@@ -133,6 +133,6 @@ class Told:
 
     @property
     def ids(self) -> set[str]:
-        """All numbers of jobs that anybody was ever told."""
+        """All job ids that any client or worker has seen."""
         named = {job_id for one in self.submissions for job_id in one.ids}
         return named | {one.job_id for one in self.endings} | {run.job_id for run in self.runs}

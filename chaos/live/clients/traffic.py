@@ -1,4 +1,4 @@
-"""Clients that ask for what a scheduler does, and write down what they were told."""
+"""Clients that send a mix of requests for jobs, schedules and calendars, and record responses."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from chaos.live.clients.told import NEVER, Act, Ending, Submission, Told, Versio
 LOOK_S = 0.3
 PATIENCE_S = 20.0
 BATCH_MAX = 8
-LATER_S = 3_600.0  # beyond any run
+LATER_S = 3_600.0  # longer than any test run
 UNIQUE_KEYS = 6
-ASK_AGAIN = 0.1  # so often a request that was answered is sent once more, to another node
+ASK_AGAIN = 0.1  # the share of answered requests that are sent again, to a random node
 SEEN_AT_ONCE = 200
 JOBS = "jobs acknowledged"
 ENDED = ("completed", "failed", "cancelled")
-YEAR = 2090  # of the days in calendars: no schedule comes so far
+YEAR = 2090  # for the days in calendars; no schedule gets that far
 RETRIES = {"max_retries": 50, "retry": {"strategy": "fixed", "base_seconds": 0.1}}
-# What a job asks for beside its name: kind -> share, options.
+# Maps each kind of job to its share of the load and its options.
 KINDS: dict[str, tuple[float, dict[str, Any]]] = {
     "work": (0.65, RETRIES),
     "urgent": (0.05, {**RETRIES, "priority": 1}),
@@ -40,28 +40,28 @@ def epoch_ms() -> int:
 
 
 def monotonic_ms() -> int:
-    """The clock that clients and workers share and that never jumps."""
+    """Reads the monotonic clock, which clients and workers share."""
     return time.monotonic_ns() // 1_000_000
 
 
 @dataclass(frozen=True)
 class Demand:
-    """What clients ask for. `outlasts`: some jobs wait for an hour, or for a worker that never
-    comes, and dead letters are replayed and purged; else every job ends for good, and soon."""
+    """The request mix. With `outlasts`, some jobs wait for an hour or for a worker that never
+    comes, and dead letters are replayed and purged. Without it, every job soon ends for good."""
 
     kinds: tuple[str, ...] = tuple(KINDS)
     outlasts: bool = True
-    every_s: tuple[float, ...] = (1.0, 2.0, LATER_S)  # of schedules
+    every_s: tuple[float, ...] = (1.0, 2.0, LATER_S)  # schedule intervals
     think_s: float = 0.06  # the longest pause between two requests for jobs
-    padding: str = ""  # of payloads
+    padding: str = ""  # appended to payloads
 
 
 EVERYTHING = Demand()
 
 
 class Clients:
-    """All clients of one cluster. `life` begins every name that they make up; `now` is the clock of
-    the record. They wait while `gate` is closed."""
+    """All clients of one cluster. `life` is the prefix of every name that they generate, and `now`
+    supplies the timestamps of the record. The clients pause while `gate` is cleared."""
 
     def __init__(
         self,
@@ -78,19 +78,19 @@ class Clients:
         self._clock = now
         self.gate = asyncio.Event()
         self.gate.set()
-        self.known = 0  # the highest log index that anybody was told
+        self.known = 0  # the highest log index in any response
         self._seen: set[tuple[str, str, int]] = set()
         self._dead: list[str] = []
         self.told = Told()
         self.counts: Counter[str] = Counter()
 
     def submitters(self, count: int, stop: asyncio.Event) -> list[asyncio.Task[None]]:
-        """Of jobs, and somebody who watches these end."""
+        """Starts `count` clients that submit jobs, and one that watches jobs end."""
         works = [self._submits(f"{self._life}{n}", stop) for n in range(count)]
         return [asyncio.create_task(work) for work in (*works, self._looks(stop))]
 
     def keepers(self, stop: asyncio.Event) -> list[asyncio.Task[None]]:
-        """Of schedules and of calendars."""
+        """Starts the clients that change schedules and calendars."""
         works = [self._keeps_schedules(f"{self._life}s{n}", stop) for n in range(2)]
         works.append(self._keeps_calendars(f"{self._life}c", stop))
         return [asyncio.create_task(work) for work in works]
@@ -98,7 +98,7 @@ class Clients:
     # -- what every request has in common --------------------------------------------------------
 
     def now(self) -> Window:
-        """Of a request that is sent at this moment."""
+        """Returns the window of a request that is sent now."""
         return Window(self._clock(), self.known)
 
     def _came(self, window: Window, answer: Answer) -> Window:
@@ -108,7 +108,7 @@ class Clients:
     async def _once(
         self, rng: Random, method: str, path: str, body: object = None, version: int = 0
     ) -> Answer | None:
-        """Asked again only as long as it was certainly not done; None if nobody knows."""
+        """Retries only while the request was not applied. Returns None for an unknown outcome."""
         while True:
             url = rng.choice(self._asker.urls)
             try:
@@ -134,7 +134,7 @@ class Clients:
             await asyncio.sleep(rng.uniform(0.0, self._demand.think_s))
 
     async def _submit(self, rng: Random, key: str) -> None:
-        """And sometimes a cancellation, best of a job that takes its time."""
+        """Submits jobs, and sometimes cancels one of them, preferably a long one."""
         count = 1 if rng.random() < 0.6 else rng.randint(2, BATCH_MAX)
         unique_key, delay_s = "", 0.0
         if rng.random() < 0.15:
@@ -159,8 +159,8 @@ class Clients:
                 await self._act(rng, "cancel", job_id, f"/v1/jobs/{job_id}/cancel", {})
 
     async def submit(self, rng: Random, one: Submission, may_be_gone: bool = False) -> Submission:
-        """Until somebody answers, and now and then once more after that; the submission with what
-        was told of it. `may_be_gone`: the request was done in a life whose history is lost."""
+        """Retries until a node answers, and sometimes resends after that. Returns the submission
+        with its responses. `may_be_gone` allows for jobs whose history was lost in a restore."""
         path = "/v1/jobs/batch" if isinstance(one.sent, list) else "/v1/jobs"
         for again in range(2 if rng.random() < ASK_AGAIN else 1):
             answer = await self._asker.insist(rng, "POST", path, one.sent, one.key, PATIENCE_S)
@@ -172,7 +172,7 @@ class Clients:
             named = answer.body["ids"] if "ids" in answer.body else [answer.body["job_id"]]
             one = replace(one, answers=(*one.answers, tuple(named)))
             if not again:
-                # The status does not tell: a repeated request is answered 201, whatever it was.
+                # Compare payloads, because a repeated request always gets status 201.
                 existed = bool(one.unique_key) and answer.body["payload"] != one.marks[0]
                 one = replace(one, window=self._came(one.window, answer), existed=existed)
                 self.counts[JOBS] += 0 if existed else len(named)
@@ -184,7 +184,7 @@ class Clients:
         kind = rng.choices(kinds, [KINDS[each][0] for each in kinds])[0]
         name = "work" if kind == "urgent" else kind
         if self._demand.outlasts and rng.random() < 0.05:
-            name = "nobody"  # offers this task
+            name = "nobody"  # no worker offers this task
         payload = f"{mark} {kind} {self._demand.padding}".rstrip()
         return {"name": name, "payload": payload, **KINDS[kind][1]}
 
@@ -199,7 +199,7 @@ class Clients:
         self.counts[f"{kind}s"] += 1
 
     async def _looks(self, stop: asyncio.Event) -> None:
-        """Somebody with a dashboard, who remembers how jobs ended."""
+        """Polls the job list as a dashboard would, and records how jobs ended."""
         rng = Random(f"{self._seed}/{self._life}looks")
         while not stop.is_set():
             window = self.now()
@@ -219,7 +219,7 @@ class Clients:
         if status == "failed":
             self._dead.append(job_id)
 
-    # -- schedules and calendars, each in the hands of one client --------------------------------
+    # -- schedules and calendars, each owned by one client ---------------------------------------
 
     async def _keeps_schedules(self, name: str, stop: asyncio.Event) -> None:
         rng, number = Random(f"{self._seed}/{name}"), 0
@@ -232,7 +232,7 @@ class Clients:
     async def _keep_schedule(
         self, rng: Random, name: str, story: list[Version], stop: asyncio.Event
     ) -> None:
-        """Until it is deleted, or a change got no answer: it may still be done at any time."""
+        """Changes a schedule until it is deleted, or until a change has an unknown outcome."""
         path, change = f"/v1/schedules/{name}", 0
         while not stop.is_set() and not (story and story[-1].content is None):
             await self.gate.wait()
@@ -252,7 +252,7 @@ class Clients:
             await asyncio.sleep(rng.uniform(0.05, 0.8))
 
     async def change(self, rng: Random, name: str, payload: str, version: int) -> bool:
-        """Another payload for a schedule that somebody saw at a version; whether it was taken."""
+        """Sets a schedule's payload if `version` matches, and returns whether that succeeded."""
         story, window = self.told.schedules.setdefault(name, []), self.now()
         body = {"payload": payload}
         answer = await self._once(rng, "PATCH", f"/v1/schedules/{name}", body, version)
@@ -303,7 +303,7 @@ class Clients:
 
 
 def schedule_content(body: dict[str, Any]) -> list[Any]:
-    """What a schedule's owner decides, of how the API shows it."""
+    """Extracts the user-defined fields from the API's view of a schedule."""
     return [body[name] for name in ("payload", "every_seconds", "overlap", "paused", "note")]
 
 

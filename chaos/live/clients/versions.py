@@ -1,9 +1,9 @@
-"""Schedules as registers with versions: compare-and-set, and what changes nothing.
+"""Uses schedules as versioned registers, to check compare-and-set and no-op writes.
 
-A program declares its schedules at every start, resumes what is not paused, and changes a version
-that it has read. A leader that was replaced would find nothing to do in its old state, or an old
-version: so some clients stay with one node and say again what it told them last, while others
-change everything through any node.
+A program declares its schedules at every start, resumes schedules that are not paused, and changes
+a version that it has read. A deposed leader could wrongly answer these requests from its stale
+state. To detect that, some clients stay with one node and repeat what it last returned, while other
+clients make changes through any node.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from chaos.linearizable import IMPOSSIBLE, Operation
 from chaos.live.clients.asking import Asker, NotApplied, Unknown
 from chaos.live.clients.registers import ABSENT, CENTURY_S, Register, Registers
 
-PAYLOADS = "abc"  # few, so that much of what is put is there already
-ANSWER_S = 4.0  # a node says within 2 s that it reaches no majority, and may ask the next leader
+PAYLOADS = "abc"  # few values, so that many writes are no-ops
+ANSWER_S = 4.0  # a node reports a lost quorum within 2 s, and may then ask the next leader
 DONE, MISSING, MISMATCH = "done", "missing", "mismatch"
 
-# Payload, version, whether it is paused; or ABSENT with the highest version that it ever had. A
-# version that nobody was told is some number above one: see `_above`.
+# (payload, version, paused), or ABSENT with the highest version so far. If no client has seen the
+# version, only a lower bound is known: see `_above`.
 State = tuple[str, int, bool]
 
 
 def version_model(state: Hashable, one: Operation) -> Hashable:
-    """What is done is (kind, payload, version to match or 0)."""
+    """An operation is (kind, payload, version to match or 0)."""
     assert isinstance(state, tuple) and isinstance(one.what, tuple)
     if state[:1] == ABSENT:
         return _while_absent(state, one)
@@ -37,7 +37,7 @@ def version_model(state: Hashable, one: Operation) -> Hashable:
     if match and one.answer == MISMATCH:
         return IMPOSSIBLE if version == match else state
     if match and not _may_be(version, match):
-        return IMPOSSIBLE  # without an answer: without an effect
+        return IMPOSSIBLE  # an unanswered mismatch has no effect
     if kind in ("put", "patch"):
         version = _later(match or version, payload != stored)
         if one.is_open:
@@ -54,7 +54,7 @@ def version_model(state: Hashable, one: Operation) -> Hashable:
 
 
 def _while_absent(state: tuple[Hashable, ...], one: Operation) -> Hashable:
-    """Whoever creates it anew gets a version that it never had."""
+    """The model of an absent schedule. Recreating it must give a higher version than before."""
     kind, payload, match = one.what  # type: ignore[misc]
     highest = state[1] if len(state) > 1 else 0
     assert isinstance(highest, int)
@@ -79,7 +79,7 @@ def _read(state: State, one: Operation) -> Hashable:
 
 
 def _above(version: int) -> int:
-    """Some number above `version`, written as a negative one."""
+    """Encodes "some version greater than `version`" as a negative number."""
     return -version - 1
 
 
@@ -93,8 +93,8 @@ def _may_be(version: int, number: int) -> bool:
 
 @dataclass
 class Habit:
-    """A client: whether it stays with a node, its place among those that do, and what it was told
-    last of each register."""
+    """A client's state: whether it stays with one node, its index among the clients that do, and
+    the last result of its writes to each register."""
 
     stays: bool
     place: int
@@ -102,15 +102,15 @@ class Habit:
 
 
 class Versions(Registers):
-    """Every second client stays with a node, as long as a register lasts: with enough of them, one
-    is at each node."""
+    """Every second client stays with one node for the lifetime of a register. With enough clients,
+    each node has one."""
 
     model = staticmethod(version_model)
 
     def __init__(self, asker: Asker, seed: int) -> None:
         super().__init__(asker, seed, width=2, reads=True, prefix="v")
         self._habits: dict[str, Habit] = {}
-        self._newest: dict[str, int] = {}  # the version that anybody was told last
+        self._newest: dict[str, int] = {}  # the last version returned to any client
 
     async def _operate(self, register: Register, rng: Random, who: str, value: str) -> None:
         urls = self._asker.urls
@@ -134,7 +134,7 @@ class Versions(Registers):
         return kind, rng.choice(PAYLOADS), match
 
     def _again(self, key: str, rng: Random, habit: Habit) -> tuple[str, str, int]:
-        """Nothing of it changes anything, if that node is right."""
+        """Chooses an operation that is a no-op if this client's node is up to date."""
         version, payload = habit.told.get(key, (0, "a"))
         return rng.choices(
             [

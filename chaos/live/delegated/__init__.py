@@ -1,1 +1,1 @@
-"""Work that other engines run, while the workers that watch it and the leader are killed."""
+"""Fault tests of jobs on external engines, during which workers and the leader are killed."""

@@ -1,11 +1,11 @@
-"""Long work at another engine, while five workers that watch it are killed, and the leader twice.
+"""Runs a long job on an external engine, and kills its worker five times and the leader twice.
 
     python -m chaos.live.delegated                  # Kubernetes: a server that behaves as its API
     python -m chaos.live.delegated --engine dask
     python -m chaos.live.delegated --engine ray     # with `ray` on the PATH
 
-The work has to be begun once, its log to be whole, its result to arrive, and a cancellation to end
-other work within ten seconds.
+The engine must start the work once, the log must be complete, and the result must arrive. A
+cancellation must end another job's work within ten seconds.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from chaos.live.processes import Child, LocalCluster
 from quorate import Client, Handle
 
 DEATHS = 5
-LEADER_DIES_AFTER = (2, 4)  # deaths of workers
+LEADER_DIES_AFTER = (2, 4)  # counted in worker kills
 STEPS = 400
-STEP_SECONDS = 0.1  # two hours would show nothing else
+STEP_SECONDS = 0.1  # a job of two hours would test nothing more
 CANCEL_SECONDS = 10.0
 END_SECONDS = 120.0
 
@@ -69,13 +69,13 @@ class Play:
         )
 
     async def log(self, handle: Handle[object], attempt: int = 0) -> list[str]:
-        """Of all attempts, or of one."""
+        """Returns the log lines of one attempt, or of all attempts by default."""
         items = (await self.cluster.get(f"/v1/jobs/{handle.id}/logs"))["items"]
         texts = [each["text"] for each in items if attempt in (0, each["attempt"])]
         return [line for text in texts for line in text.splitlines() if line]
 
     async def followed(self, handle: Handle[object], worker: Child) -> None:
-        """Waits until this worker has told something of the job."""
+        """Waits until this worker has the job and has logged a line of it."""
 
         async def is_so() -> bool:
             view = await self.cluster.get(f"/v1/jobs/{handle.id}")
@@ -121,7 +121,7 @@ class Play:
         )
 
     async def program_of(self, handle: Handle[object]) -> int:
-        """The process that says it does not listen."""
+        """Waits for the STUBBORN program to start, and returns its process id."""
         said: list[str] = []
 
         async def is_there() -> bool:
@@ -187,7 +187,7 @@ def main() -> int:
     )  # fmt: skip
     parser.add_argument("--engine", choices=sorted(RIGS), default="kubernetes")
     arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no process is left behind
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up child processes
     folder = Path(tempfile.mkdtemp(prefix="quorate-delegated-"))
     is_good = asyncio.run(play(arguments.engine, folder))
     if is_good:

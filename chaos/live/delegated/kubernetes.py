@@ -1,9 +1,8 @@
-"""The part of the Kubernetes API that concerns Jobs, on loopback, as its reference describes it.
+"""A fake of the Kubernetes Jobs API on loopback, written from the API reference.
 
-It stands for a real server where there is none. Names are taken once (409), watches begin at a
-`resourceVersion` and end with 410 when that is too old, logs have times and can be followed,
-and a Job that is deleted without a `propagationPolicy` leaves its pods behind. The Jobs' pods run
-as processes of this machine (see `pods.py`).
+A duplicate name gets 409. Watches start at a `resourceVersion` and end with 410 if it is too old.
+Logs have timestamps and can be followed. Deleting a Job without a `propagationPolicy` orphans its
+pods. The pods run as local processes (see `pods.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from aiohttp import web
 
 from chaos.live.delegated.pods import SECOND, Object, Pod, moment
 
-NAME = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")  # of a Job: its pods have it as a label
+NAME = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")  # a Job's name must be a valid label
 REASONS = {
     400: "BadRequest", 401: "Unauthorized", 403: "Forbidden", 404: "NotFound", 409: "AlreadyExists",
     410: "Expired", 422: "Invalid", 429: "TooManyRequests", 500: "InternalError",
@@ -33,7 +32,7 @@ PODS = "/api/v1/namespaces/{namespace}/pods"
 
 
 def refusal(code: int, message: str) -> Object:
-    """A `Status`, which is what every refusal is."""
+    """Builds the `Status` object that every error response contains."""
     return {"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
             "message": message, "reason": REASONS[code], "code": code}  # fmt: skip
 
@@ -45,22 +44,22 @@ class Refused(Exception):
 
 
 class FakeKubernetes:
-    """`created` counts Jobs by name. `token`: what requests must show. `faults`: answers that the
-    next requests get instead of theirs, as (status, headers)."""
+    """`created` counts Jobs by name. Requests must carry `token`. `faults` holds the (status,
+    headers) that the next requests get instead of their normal responses."""
 
     def __init__(self, token: str = "first") -> None:
         self.token = token
         self.url = ""
         self.created: Counter[str] = Counter()
-        self.asked: set[tuple[str, str]] = set()  # resources and verbs, as roles name them
+        self.asked: set[tuple[str, str]] = set()  # (resource, verb), as in RBAC roles
         self.faults: list[tuple[int, dict[str, str]]] = []
         self.log_faults: list[tuple[int, str]] = []  # Status and body for the next log requests.
         self.suspends_new_jobs = False  # As Kueue does.
         self.jobs: dict[str, Object] = {}
         self.pods: dict[str, Pod] = {}
         self._version = 100
-        self._events: list[tuple[int, str, Object]] = []  # version, what happened, to what
-        self._oldest = 0  # version from which on events are kept
+        self._events: list[tuple[int, str, Object]] = []  # version, event type, object
+        self._oldest = 0  # the oldest version whose events are kept
         self._news = asyncio.Condition()
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -87,16 +86,16 @@ class FakeKubernetes:
             await runner.cleanup()
 
     def pod_of(self, job: str) -> Pod:
-        """The latest."""
+        """Returns the Job's latest pod."""
         return [pod for pod in self.pods.values() if self._job_of(pod) == job][-1]
 
     def compact(self) -> None:
-        """etcd forgets what has changed, so that no watch can go on from there."""
+        """Simulates an etcd compaction, after which older watches cannot resume."""
         self._oldest = self._version
         self._events.clear()
 
     async def lose_node(self, job: str) -> None:
-        """The pod is deleted by those who collect the pods of nodes that are gone."""
+        """Simulates the loss of a node, after which the garbage collector deletes the pod."""
         pod = self.pod_of(job)
         pod.condition("DisruptionTarget", "True", "DeletionByPodGC", "PodGC: node not found")
         await self._remove_pod(pod, 0)
@@ -150,7 +149,7 @@ class FakeKubernetes:
         self._end_job(job, "Complete" if is_good else "Failed")
 
     def _end_job(self, job: Object, kind: str) -> None:
-        """Of a Job with `backoffLimit: 0` its first pod is the last."""
+        """Ends a Job after its first pod, as with `backoffLimit: 0`."""
         conditions = job["status"].get("conditions", [])
         if any(each["status"] == "True" for each in conditions):  # It has ended or is suspended.
             return
@@ -260,7 +259,7 @@ class FakeKubernetes:
 
     async def _delete_job(self, request: web.Request) -> web.Response:
         job, options = self._job(request), await _options(request)
-        policy = options.get("propagationPolicy", "Orphan")  # what batch/v1 does by itself
+        policy = options.get("propagationPolicy", "Orphan")  # the default of batch/v1
         self._spawn(self._remove_job(job, policy, None))
         return web.json_response({"kind": "Status", "status": "Success"})
 
@@ -285,7 +284,7 @@ class FakeKubernetes:
         return web.json_response({"kind": kind, "metadata": metadata, "items": items})
 
     async def _watch(self, request: web.Request, kind: str) -> web.StreamResponse:
-        """One JSON object a line, until `timeoutSeconds` are over."""
+        """Streams one JSON event per line until `timeoutSeconds` have passed."""
         after = int(request.query.get("resourceVersion") or self._version)
         answer = web.StreamResponse(headers={"Content-Type": "application/json"})
         await answer.prepare(request)
@@ -310,7 +309,7 @@ class FakeKubernetes:
         return self.pods[name]
 
     async def _log(self, request: web.Request) -> web.StreamResponse:
-        """`sinceTime` counts in whole seconds, as the kubelet is told no more."""
+        """`sinceTime` is truncated to whole seconds, as it is for the kubelet."""
         pod, query = self._pod(request), request.query
         if pod.process is None:
             text = f'container "main" in pod "{pod.name}" is waiting to start: ContainerCreating'
@@ -323,7 +322,7 @@ class FakeKubernetes:
             since = int(datetime.fromisoformat(query["sinceTime"]).timestamp()) * SECOND
         answer = web.StreamResponse(headers={"Content-Type": "text/plain"})
         await answer.prepare(request)
-        with suppress(ConnectionError):  # nobody listens any more
+        with suppress(ConnectionError):  # the client has disconnected
             await self._tell_log(pod, query, since, answer)
         return answer
 
@@ -360,7 +359,7 @@ def _check(job: Object) -> None:
 
 
 def _right(request: web.Request) -> tuple[str, str]:
-    """What a role has to allow for it."""
+    """Returns the resource and verb that an RBAC role must allow for this request."""
     resource, _, rest = request.path.partition("/namespaces/")[2].partition("/")[2].partition("/")
     if rest.endswith("/log"):
         return f"{resource}/log", "get"
@@ -369,7 +368,7 @@ def _right(request: web.Request) -> tuple[str, str]:
 
 
 async def _options(request: web.Request) -> Mapping[str, Any]:
-    """In the body or in the address."""
+    """Reads the delete options from the query string and the body."""
     told = {**request.query, **(await request.json() if request.can_read_body else {})}
     if "gracePeriodSeconds" in told:
         told["gracePeriodSeconds"] = int(told["gracePeriodSeconds"])

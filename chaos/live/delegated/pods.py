@@ -1,7 +1,7 @@
-"""Pods of the Kubernetes API that stands here for a real one: each is a process of this machine.
+"""Pods of the fake Kubernetes API. Each pod is a local process.
 
-What the API shows of them is what the reference of `Pod` says: phases, conditions, and the states
-of their one container.
+The API shows their phases, conditions and the states of their one container, as described in the
+reference of `Pod`.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from typing import Any
 
 NODE = {"kubernetes.io/os": "linux", "disk": "fast"}  # the labels of the only node
 CPU_OF_NODE = 4
-NOT_PULLED = "missing/"  # images that begin with it are in no registry
+NOT_PULLED = "missing/"  # images with this prefix cannot be pulled
 SECOND = 1_000_000_000
 
 Object = dict[str, Any]
 
 
 def moment(nanoseconds: int | None = None) -> str:
-    """As the API writes times; those of log lines have nine digits behind the second."""
+    """Formats a timestamp as the API does. Timestamps of log lines have nanoseconds."""
     if nanoseconds is None:
         return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     whole, rest = divmod(nanoseconds, SECOND)
@@ -49,7 +49,7 @@ class Pod:
         self.rotated = 0  # Lines that log rotation has discarded.
         self.told = asyncio.Condition()
         self.process: asyncio.subprocess.Process | None = None
-        self.ended_by = ""  # what stands as `reason`, where that is not how the process ended
+        self.ended_by = ""  # overrides the termination `reason` derived from the exit code
         self._changed = changed
         self._life: asyncio.Task[None] | None = None
         seen["status"] = {"phase": "Pending", "conditions": []}
@@ -134,21 +134,21 @@ class Pod:
         self.seen["status"]["containerStatuses"] = [{"name": name, "state": state}]
         self._changed(self)
 
-    # -- what befalls it -----------------------------------------------------------------------
+    # -- injected faults -----------------------------------------------------------------------
 
     def out_of_memory(self) -> None:
-        """The kernel ends it, as it has more than its limit."""
+        """Simulates the kernel's OOM kill of a pod that exceeds its memory limit."""
         self.ended_by = "OOMKilled"
         self._signal(signal.SIGKILL)
 
     def evict(self, message: str = "The node was low on resource: memory.") -> None:
-        """By the kubelet, which needs the place for others."""
+        """Simulates an eviction by the kubelet under resource pressure."""
         self.seen["status"] |= {"reason": "Evicted", "message": message}
         self.condition("DisruptionTarget", "True", "TerminationByKubelet", message)
         self._signal(signal.SIGKILL)
 
     async def end(self, grace_seconds: float) -> None:
-        """SIGTERM, and SIGKILL after that time."""
+        """Sends SIGTERM, and SIGKILL after the grace period."""
         self._signal(signal.SIGTERM)
         if self.process is not None:
             with suppress(TimeoutError):

@@ -1,4 +1,4 @@
-"""The engines that the story is played with. All of them run programs on this machine."""
+"""Sets up the engines for the test. All of them run their programs locally."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ RAY_TOKEN = "of-a-cluster-that-lives-for-a-few-minutes"
 
 
 class Rig(NamedTuple):
-    """`environment` and `flags` are those of workers; `about`: what the job says beside its
-    program."""
+    """`environment` and `flags` configure the workers. `about` holds extra fields of the job."""
 
     task: str
     flags: tuple[str, ...]
@@ -43,7 +42,7 @@ class Begin(Protocol):
 
 @asynccontextmanager
 async def kubernetes(folder: Path) -> AsyncIterator[Rig]:
-    """A server that behaves as the API's reference says."""
+    """Starts the fake Kubernetes API, and checks at the end that no Job was created twice."""
     async with FakeKubernetes().serving() as server:
         config = {
             "current-context": "it",
@@ -61,7 +60,7 @@ async def kubernetes(folder: Path) -> AsyncIterator[Rig]:
 
 @asynccontextmanager
 async def dask(folder: Path) -> AsyncIterator[Rig]:
-    """A scheduler and a worker."""
+    """Starts a Dask scheduler and one Dask worker."""
     (port,) = free_ports(1)
     address = f"tcp://127.0.0.1:{port}"
     command = [sys.executable, "-m", "dask"]
@@ -83,21 +82,21 @@ async def dask(folder: Path) -> AsyncIterator[Rig]:
 
 @asynccontextmanager
 async def ray(folder: Path) -> AsyncIterator[Rig]:
-    """Its head alone. Ray would ask addresses of clouds where it is, whatever is said of usage
-    reports, unless it finds a file that tells it; and it would look for a way to the internet."""
+    """Starts only a Ray head. Without the bootstrap file, Ray queries cloud metadata addresses even
+    with usage reports off. By default it also looks for a route to the internet."""
     if shutil.which("ray") is None:
         raise SystemExit("there is no ray on the PATH: pip install 'ray[default]'")
     (folder / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
-    own = tempfile.mkdtemp(prefix="ray-")  # its sockets need a short name
+    own = tempfile.mkdtemp(prefix="ray-")  # Unix socket paths must be short
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"
     environment = {
         **_found(),
         "HOME": str(folder),
         "RAY_AUTH_TOKEN": RAY_TOKEN,
-        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # else it wants another address than loopback
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # otherwise Ray avoids loopback
         "RAY_USAGE_STATS_ENABLED": "0",
-        "RAY_USAGE_STATS_REPORT_URL": url,  # where it reports that it does not report
+        "RAY_USAGE_STATS_REPORT_URL": url,  # Ray reports even that reports are off
     }
     command = ["ray", "start", "--head", "--block", "--disable-usage-stats", "--num-cpus", "2"]
     command += ["--node-ip-address", "127.0.0.1", "--dashboard-host", "127.0.0.1"]
@@ -119,7 +118,7 @@ async def ray(folder: Path) -> AsyncIterator[Rig]:
 
 
 async def _has_begun(head: Child) -> bool:
-    """Ray gives its own processes 15 seconds, in which a busy machine may not start them."""
+    """Whether Ray started. On a busy machine, it may exceed its own limit of 15 seconds."""
     while head.is_running:
         if "Ray runtime started" in head.log_text():
             return True
@@ -128,7 +127,7 @@ async def _has_begun(head: Child) -> bool:
 
 
 async def _answers(head: Child, url: str) -> None:
-    """Waits for a dashboard, which may come later than its cluster."""
+    """Waits for Ray's dashboard, which may start later than its cluster."""
     headers = {"Authorization": f"Bearer {RAY_TOKEN}"}
     async with aiohttp.ClientSession(headers=headers) as session, asyncio.timeout(START_S):
         while head.is_running:
@@ -158,7 +157,7 @@ def _found() -> dict[str, str]:
 
 
 def let_programs_attach(folder: Path) -> None:
-    """They have the one file that it takes, and no package."""
+    """Puts `attached.py` on the programs' PYTHONPATH, without the rest of the package."""
     there = folder / "there"
     there.mkdir()
     shutil.copy(ROOT / "quorate" / "attached.py", there)

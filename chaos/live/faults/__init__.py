@@ -1,4 +1,4 @@
-"""Everything that a scenario may do to a cluster, by name."""
+"""The faults that a scenario can inject into a cluster, by name."""
 
 from __future__ import annotations
 

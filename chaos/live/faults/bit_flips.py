@@ -1,7 +1,7 @@
-"""A bit flips in a file of a node that is down.
+"""Flips a bit in a file of a stopped node.
 
-It must go on as if nothing was, or refuse in a line that names the file; then an empty one takes
-its place, as docs/run/deploy.md has it.
+The node must either continue unharmed, or refuse to start with a message that names the file. If it
+refuses, an empty node replaces it, as docs/run/deploy.md describes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from chaos.live.faults.repair import replaced, started
 from chaos.live.processes import NodeChild
 
 REFUSED_EXIT = 1
-BEHIND_BYTES = 512  # behind what was written, where a bit may flip without anybody minding
+BEHIND_BYTES = 512  # the padding after the written data, where a flip is harmless
 BEHIND_SHARE = 1 / 8
 
 
@@ -25,17 +25,17 @@ async def journal(field: Field, seconds: float) -> None:
 
 
 async def snapshot(field: Field, seconds: float) -> None:
-    """Nothing happens to a node that has none yet."""
+    """Flips a bit in the newest snapshot. A node without a snapshot is only restarted."""
     await _rot(field, seconds, _newest_snapshot)
 
 
 async def _rot(
     field: Field, seconds: float, choose: Callable[[Random, NodeChild], Path | None]
 ) -> None:
-    # The last node is spared: a new folder lacks the jobs that ended before it.
+    # Spare the last node, because a replaced node lacks the history of earlier jobs.
     node = field.rng.choice(field.cluster.nodes[:-1])
-    behind = field.rng.random() < BEHIND_SHARE  # drawn here: the seed says it, not a file's length
-    await node.stop()  # in good order, so that whatever flips was durable and known to be
+    behind = field.rng.random() < BEHIND_SHARE  # drawn here, to be independent of file sizes
+    await node.stop()  # cleanly, so that the node knows that the damaged data was durable
     path = choose(field.rng, node)
     matters = path is not None and flip(field.rng, path, behind)
     await asyncio.sleep(seconds)
@@ -61,7 +61,7 @@ def _newest_snapshot(rng: Random, node: NodeChild) -> Path | None:
 
 
 def flip(rng: Random, path: Path, behind: bool) -> bool:
-    """Whether the bit is in what was written, not in the zeros behind it (if it has any)."""
+    """Flips a bit. Returns whether it was in the written data rather than in the zero padding."""
     content = bytearray(path.read_bytes())
     written = len(content.rstrip(b"\0"))
     zeros = range(written, min(len(content), written + BEHIND_BYTES))

@@ -8,19 +8,19 @@ from chaos.live.faults.field import Field
 from chaos.live.processes import NodeChild
 
 HOUR_MS = 3_600_000
-# The scenarios' nodes believe half a second: the smallest are followed, the others refused.
+# The scenarios' nodes accept jumps of up to 0.5 s, so they follow only the smallest steps.
 STEPS_MS = (-HOUR_MS, -5_000, -800, -300, 300, 800, 5_000, HOUR_MS)
 
 
 def apart_s(bound_s: float) -> float:
-    """How far two clocks can be from each other that nodes believe, one after the other: a small
-    jump back and a small one forward are more than either."""
+    """Returns the largest gap between two clock readings that nodes accept: the largest accepted
+    jump back plus the largest accepted jump forward."""
     believed = [step for step in STEPS_MS if abs(step) <= bound_s * 1000]
     return (max(believed, default=0) - min(believed, default=0)) / 1000
 
 
 def shift(node: NodeChild, off_ms: int) -> None:
-    """From now on the node's wall clock is off by this much."""
+    """Sets the offset of the node's wall clock."""
     fresh = node.data / "clock.new"
     fresh.write_text(str(off_ms))
     fresh.replace(node.data / "clock")

@@ -1,7 +1,7 @@
 """Disks that are full, slow, stuck or broken.
 
-`full` fills the file system under all nodes. The others are told to one node's consensus by a file
-in its data folder (see chaos/live/programs/faulty_node.py); its history stays well.
+`full` fills the file system that all nodes share. The other faults are requested through a file in
+a node's data folder (see chaos/live/programs/faulty_node.py), and spare its history database.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from chaos.live.processes import NodeChild
 
 LEFT_BYTES = 1 << 20  # for the logs of the processes
 SLOW_S = (0.02, 0.4)  # how much longer each sync takes
-NOTICED_S = 20.0  # a node with a load syncs all the time
+NOTICED_S = 20.0  # a node under load syncs constantly, so it notices soon
 BROKEN_EXIT = 70
 
 
@@ -35,7 +35,7 @@ async def full(field: Field, seconds: float) -> None:
 
 
 def fill(filler: Path) -> bool:
-    """False when somebody else wrote at that moment: there is less space than there was."""
+    """Fills the disk. Returns False if a concurrent write took some of the free space."""
     with filler.open("wb") as file:
         free = shutil.disk_usage(filler.parent).free
         try:
@@ -43,13 +43,13 @@ def fill(filler: Path) -> bool:
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            return free <= LEFT_BYTES  # then it is full as it is
+            return free <= LEFT_BYTES  # the disk is already full
     return True
 
 
 @contextmanager
 def ill(node: NodeChild, how: str) -> Iterator[None]:
-    """The node's disk is slow, stuck, full or broken."""
+    """Makes the node's disk slow, stuck, full or broken for the duration of the block."""
     file, fresh = node.data / "disk", node.data / "disk.new"
     fresh.write_text(how)
     fresh.replace(file)
@@ -60,7 +60,7 @@ def ill(node: NodeChild, how: str) -> Iterator[None]:
 
 
 async def no_space(_: Field, seconds: float, node: NodeChild) -> None:
-    """Only where this node's journal is: others have space, and take over."""
+    """Only this node's journal runs out of space, so the other nodes can take over."""
     with ill(node, "full"):
         await asyncio.sleep(seconds)
 
@@ -73,13 +73,13 @@ async def slow(field: Field, seconds: float, *nodes: NodeChild) -> None:
 
 
 async def stuck(_: Field, seconds: float, node: NodeChild) -> None:
-    """A sync that was begun ends when the fault does."""
+    """Blocks every sync until the fault ends."""
     with ill(node, "stuck"):
         await asyncio.sleep(seconds)
 
 
 async def broken(_: Field, seconds: float, node: NodeChild) -> None:
-    """A sync fails: the node ends by itself, and its disk is replaced by one that works."""
+    """Makes a sync fail. The node must exit by itself, and is restarted with a working disk."""
     with ill(node, "broken"):
         code = await asyncio.wait_for(node.wait(), NOTICED_S)
     if code != BROKEN_EXIT:

@@ -1,4 +1,4 @@
-"""What a fault may reach for."""
+"""The cluster, network and disk that a fault can act on."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from chaos.live.processes import Child, LocalCluster, NodeChild
 
 
 class Links(Protocol):
-    """What joins the nodes, each pair in each direction. Clients reach every node all the time."""
+    """The directed links between nodes. Cutting them does not affect clients."""
 
     def cut(self, links: Iterable[tuple[str, str]], /) -> None:
-        """Nothing more gets from the first of a pair to the second."""
+        """Blocks traffic from the first node of each pair to the second."""
 
     def heal(self) -> None: ...
 
@@ -58,5 +58,5 @@ class Field:
         return self.wires
 
 
-# Does it, lets it last for some seconds, and undoes it: then every process runs, ready or not.
+# Injects a fault for some seconds and undoes it. Then every process runs, but may not be ready.
 Strike = Callable[[Field, float], Awaitable[None]]

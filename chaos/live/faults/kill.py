@@ -1,4 +1,4 @@
-"""kill -9, and the return."""
+"""Faults that kill processes with SIGKILL and restart them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from chaos.live.processes import Child
 
 
 async def die(_: Field, seconds: float, *victims: Child) -> None:
-    """All at once; they come back one after the other."""
+    """Kills all victims at once, and restarts them one after the other."""
     for victim in victims:
         victim.signal(signal.SIGKILL)
     await asyncio.gather(*(victim.wait() for victim in victims))
@@ -20,7 +20,7 @@ async def die(_: Field, seconds: float, *victims: Child) -> None:
 
 
 async def storm(field: Field, seconds: float) -> None:
-    """One node dies again and again while it recovers."""
+    """Kills one node repeatedly while it recovers."""
     victim = field.node
     for _ in range(4):
         await die(field, seconds / 4, victim)

@@ -1,4 +1,4 @@
-"""SIGSTOP: who is paused is silent, keeps connections, and wakes up in another world."""
+"""Faults that pause processes with SIGSTOP, so that they go silent but keep their connections."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FLAP_S = (0.4, 1.2)  # around the election timeout
 
 
 async def sleep(_: Field, seconds: float, *victims: Child) -> None:
-    """A worker that slept for long has results of attempts that are others' by then."""
+    """Pauses the victims. After a long pause, a worker has results of reassigned jobs."""
     for victim in victims:
         victim.signal(signal.SIGSTOP)
     try:
@@ -24,7 +24,7 @@ async def sleep(_: Field, seconds: float, *victims: Child) -> None:
 
 
 async def flapping(field: Field, seconds: float) -> None:
-    """Whoever leads falls asleep for long enough to lose it, again and again."""
+    """Repeatedly pauses the current leader for about an election timeout."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + seconds
     while loop.time() < until_s:
@@ -32,7 +32,7 @@ async def flapping(field: Field, seconds: float) -> None:
 
 
 async def and_kill(field: Field, seconds: float) -> None:
-    """The leader sleeps, its successor dies: who wakes up may be needed, or deposed."""
+    """Pauses the leader, kills and restarts its successor, and then resumes the old leader."""
     old = await field.leader()
     old.signal(signal.SIGSTOP)
     try:

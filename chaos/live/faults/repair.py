@@ -15,7 +15,7 @@ BETWEEN_S = 0.2
 
 
 async def started(cluster: LocalCluster, node: NodeChild) -> bool:
-    """Whether it became ready; False when it ended by itself."""
+    """Starts the node. Returns True when it is ready, or False if it exits."""
     await node.start()
     async with asyncio.timeout(START_S):
         while node.is_running:
@@ -28,7 +28,7 @@ async def started(cluster: LocalCluster, node: NodeChild) -> bool:
 
 
 async def replaced(cluster: LocalCluster, node: NodeChild) -> None:
-    """Removes a node that has ended, starts it without its data, and lets it in again."""
+    """Removes a stopped node from the cluster, restarts it without its data, and adds it again."""
     members = f"/v1/cluster/members/{node.node_id}"
     await _change(cluster, node, "DELETE", members, None)
     aside = 1
@@ -50,7 +50,7 @@ async def replaced(cluster: LocalCluster, node: NodeChild) -> None:
 async def _change(
     cluster: LocalCluster, node: NodeChild, method: str, path: str, body: object
 ) -> None:
-    """Asks until the members are as they should be, whatever becomes of single answers."""
+    """Repeats a membership change until the member list shows it, ignoring the responses."""
 
     async def done() -> bool:
         with suppress(aiohttp.ClientError, TimeoutError):

@@ -1,4 +1,4 @@
-"""Orderly ends and new starts."""
+"""Faults that shut processes down cleanly and restart them."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ async def again(_: Field, seconds: float, victim: Child) -> None:
 
 
 async def rolling(field: Field, seconds: float) -> None:
-    """One after the other, each once the one before is ready: an upgrade."""
+    """Restarts each node once the previous one is ready, as in a rolling upgrade."""
     for node in field.cluster.nodes:
         await again(field, seconds / len(field.cluster.nodes), node)
         await field.cluster.ready(READY_S)
 
 
 async def storm(field: Field, seconds: float) -> None:
-    """Whoever restarts them does not wait until they are ready."""
+    """Restarts all nodes three times in random order, without waiting until they are ready."""
     for _ in range(3):
         for node in field.rng.sample(field.cluster.nodes, len(field.cluster.nodes)):
             await again(field, seconds / 9, node)

@@ -1,8 +1,8 @@
-"""The network between the nodes: cut, one-way, partly, slow, lossy, reset.
+"""Network faults between nodes: full, one-way and partial partitions, delay, loss and resets.
 
-Clients and workers reach every node, so that one without a leader and a replaced leader are still
-asked, which is the harder case. Cuts work on a network segment, and on wires, where nodes go on
-reaching each other over HTTP. Where there is a side without a majority, the leader is on it.
+Clients and workers still reach every node, so leaderless nodes and deposed leaders get requests,
+which is the harder case. Partitions work on a network segment and on wires (TCP proxies). With
+wires, nodes still reach each other over HTTP. If there is a minority side, the leader is on it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Links = set[tuple[str, str]]
 
 
 async def _names(field: Field) -> list[str]:
-    """The leader first, the others in any order."""
+    """Returns the node names with the leader first and the others shuffled."""
     leader = (await field.leader()).name
     others = [node.name for node in field.cluster.nodes if node.name != leader]
     return [leader, *field.rng.sample(others, len(others))]
@@ -37,7 +37,7 @@ async def _during(field: Field, seconds: float, links: Iterable[tuple[str, str]]
 
 
 def between(some: Iterable[str], others: Iterable[str]) -> Links:
-    """Both directions of what joins one side to the other."""
+    """Returns the links between two groups of nodes, in both directions."""
     there = {(one, other) for one in some for other in others}
     return there | {(other, one) for one, other in there}
 
@@ -51,12 +51,12 @@ def _others(field: Field, victim: NodeChild) -> list[str]:
 
 
 async def off(field: Field, seconds: float, victim: NodeChild) -> None:
-    """It hears nobody and is heard by nobody."""
+    """Isolates the victim in both directions."""
     await _during(field, seconds, between([victim.name], _others(field, victim)))
 
 
 async def deaf(field: Field, seconds: float, victim: NodeChild) -> None:
-    """It is heard, and hears no answer."""
+    """The victim can send, but receives nothing."""
     await _during(field, seconds, {(name, victim.name) for name in _others(field, victim)})
 
 
@@ -65,7 +65,7 @@ async def mute(field: Field, seconds: float, victim: NodeChild) -> None:
 
 
 async def pair(field: Field, seconds: float, one: NodeChild, other: NodeChild) -> None:
-    """Two nodes do not reach one another, both reach all others."""
+    """Cuts the link between two nodes. Both still reach all other nodes."""
     await _during(field, seconds, between([one.name], [other.name]))
 
 
@@ -74,21 +74,21 @@ async def everywhere(field: Field, seconds: float) -> None:
 
 
 async def halves(field: Field, seconds: float) -> None:
-    """A majority, and the leader with the rest."""
+    """Splits the cluster into a majority and a minority that contains the leader."""
     names = await _names(field)
     small = (len(names) - 1) // 2
     await _during(field, seconds, between(names[:small], names[small:]))
 
 
 async def bridge(field: Field, seconds: float) -> None:
-    """Two sides that reach each other through one node alone, which reaches all."""
+    """Splits the cluster into two sides and one bridge node that reaches both."""
     first, _, *others = await _names(field)
     half = (len(others) - 1) // 2
     await _during(field, seconds, between([first, *others[:half]], others[half:]))
 
 
 async def ring(field: Field, seconds: float) -> None:
-    """Each reaches its two neighbours: of five, every node sees another majority."""
+    """Each node reaches only its two neighbours, so each of five sees a different majority."""
     names = await _names(field)
     kept: Links = set()
     for one, other in zip(names, [*names[1:], names[0]], strict=True):
@@ -97,7 +97,7 @@ async def ring(field: Field, seconds: float) -> None:
 
 
 async def one_way_ring(field: Field, seconds: float) -> None:
-    """Each is heard by the next one alone."""
+    """Each node can send only to the next node of a ring."""
     names = await _names(field)
     kept = set(zip(names, [*names[1:], names[0]], strict=True))
     await _during(field, seconds, all_but(names, kept))
@@ -124,6 +124,6 @@ async def lossy(field: Field, seconds: float) -> None:
 
 
 async def reset(field: Field, seconds: float) -> None:
-    """All connections end at once; new ones are welcome."""
+    """Resets all connections at once. New connections succeed."""
     field.cables.reset()
     await asyncio.sleep(seconds)

@@ -1,4 +1,4 @@
-"""Leadership is handed over, again and again."""
+"""Faults that transfer leadership, once or repeatedly."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ BETWEEN_S = 0.3
 
 
 async def once(field: Field, seconds: float) -> None:
-    with suppress(aiohttp.ClientError, TimeoutError):  # the answer may get lost with the leader
+    with suppress(aiohttp.ClientError, TimeoutError):  # the transfer may lose the response
         await field.cluster.request("POST", "/v1/cluster/transfer", timeout_s=10.0)
     await asyncio.sleep(seconds)
 

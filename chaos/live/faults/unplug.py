@@ -1,7 +1,7 @@
-"""Cables of a network segment are pulled: packets vanish, no connection is told.
+"""Faults that unplug a node from a network segment, so that packets are silently dropped.
 
-Unlike behind the wires (see split.py) this cuts everything: HTTP between the nodes, clients and
-workers as well. Needs root (see segment.py).
+Unlike the partitions in split.py, unplugging also cuts off HTTP between nodes, clients and workers.
+It needs root (see segment.py).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ async def off(field: Field, seconds: float, node: NodeChild) -> None:
 
 
 async def pair(field: Field, seconds: float) -> None:
-    """Two nodes do not reach one another, both reach all others."""
+    """Cuts the link between two nodes. Both still reach all other nodes."""
     net = _net(field)
     net.cut_between(field.rng.sample(range(len(field.cluster.nodes)), 2))
     try:
@@ -40,7 +40,7 @@ async def pair(field: Field, seconds: float) -> None:
 
 
 async def slow(field: Field, seconds: float) -> None:
-    """What a node sends goes through a thin line."""
+    """Throttles the outgoing bandwidth of one node."""
     net = _net(field)
     net.narrow(field.rng.randrange(len(field.cluster.nodes)), SLOW_KBIT)
     try:

@@ -1,4 +1,4 @@
-"""Whom a fault strikes: each says so when it is asked, for who leads changes."""
+"""Selectors for the victims of a fault. They run at injection time, because the leader changes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def workers(field: Field) -> list[Any]:
 
 
 def on(whom: Whom, act: Callable[..., Awaitable[None]]) -> Strike:
-    """`act` gets the field, the seconds, and every victim."""
+    """Builds a fault that calls `act` with the field, the duration and the selected victims."""
 
     async def strike(field: Field, seconds: float) -> None:
         await act(field, seconds, *await whom(field))

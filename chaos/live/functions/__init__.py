@@ -1,1 +1,1 @@
-"""Durable functions while workers and nodes are killed, clocks pass weeks and code is deployed."""
+"""Fault tests of durable functions: killed processes, weeks of clock time and new releases."""

@@ -1,9 +1,9 @@
-"""Agents that call a model, each call for money, while their workers and the leader are killed.
+"""Runs agents that make billed LLM calls while their workers and the leader are killed.
 
     python -m chaos.live.functions.agents --calls 200 --worker-kills 50 --leader-kills 10
 
-Afterwards each agent has the answer that it would have had without, and a call was billed twice
-only where its worker died in it. Exit code 1 if not.
+Each agent must produce the same answer as without faults. A call may be billed twice only if its
+worker died during the call. Otherwise the exit code is 1.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ WORKERS = 2
 
 
 def differences(book: Path, killed: set[str]) -> tuple[int, list[str]]:
-    """How many calls were billed twice, and what should not be."""
+    """Returns the number of calls that were billed twice because of a kill, and the violations."""
     last: dict[str, tuple[int, str]] = defaultdict(lambda: (-1, ""))
     twice, found = 0, list[str]()
     for _, agent, text, process in map(str.split, book.read_text().splitlines()):
         number, (before, by) = int(text), last[agent]
         if number == before and by in killed:
-            twice += 1  # nobody can know whether the model had answered
+            twice += 1  # the worker died before it could save the call's result
         elif number != before + 1:
             found.append(f"{agent}: call {number} was billed after call {before}, of process {by}")
         last[agent] = number, process
@@ -40,14 +40,14 @@ def differences(book: Path, killed: set[str]) -> tuple[int, list[str]]:
 
 
 class Killer:
-    """Of the worker that has made the last call, so that it dies in the middle of one."""
+    """Kills the leader, or the worker that made the latest call, so that it dies during a call."""
 
     def __init__(self, cluster: LocalCluster, book: Path, rng: random.Random) -> None:
         self._cluster, self._book, self._rng = cluster, book, rng
         self.killed: set[str] = set()
 
     async def worker(self) -> None:
-        """Once a call of this attempt is saved: without progress it would use up a retry."""
+        """Kills a worker once a call is saved. An attempt without progress would use up a retry."""
         calls = len(self._lines()) + 1
         await self._cluster.until(lambda: self._has_grown(calls), "agents to go on", 300)
         if await self.are_done():

@@ -1,9 +1,9 @@
-"""Functions that ask people and wait for a week, while all nodes are replaced three times.
+"""Runs durable functions that wait a week for approval, during three rolling restarts.
 
     python -m chaos.live.functions.approvals --questions 10000
 
-A week passes by the clocks of the nodes. Each question is answered once, however many answer at the
-same moment, or takes the branch of its expiry. Exit code 1 if not.
+The week passes by shifting the nodes' clocks. Each question must either accept exactly one answer,
+even if several arrive at once, or expire. Otherwise the exit code is 1.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ NODE = ROOT / "chaos" / "live" / "programs" / "faulty_node.py"
 FLAGS = ("--clock-jump-wait-seconds", "2", "--queue-jobs-max", "100000")
 DAY_MS = 86_400_000
 UPGRADES, DAYS_BETWEEN = 3, 2
-ANSWERED_PART = 4  # a fourth of all after each upgrade
+ANSWERED_PART = 4  # a quarter of all questions is answered after each upgrade
 PEOPLE = 16
-AT_ONCE = 0.1  # of the questions are answered by two people at the same moment
+AT_ONCE = 0.1  # the share of questions that two people answer at the same time
 
 
 class People:
@@ -73,7 +73,7 @@ async def open_questions(cluster: LocalCluster) -> list[dict[str, Any]]:
 
 
 async def upgrade(cluster: LocalCluster) -> None:
-    """One node after the other, as a release is rolled out."""
+    """Restarts one node after the other, as in a rolling upgrade."""
     for node in cluster.nodes:
         await node.stop()
         await node.start()
@@ -81,7 +81,7 @@ async def upgrade(cluster: LocalCluster) -> None:
 
 
 async def pass_days(cluster: LocalCluster, days: float) -> None:
-    """For all nodes at once, as clocks that differ are believed by nobody."""
+    """Shifts all clocks at once, because nodes distrust a clock that differs from the others."""
     await cluster.kill_all_nodes()
     for node in cluster.nodes:
         shift(node, round(days * DAY_MS))

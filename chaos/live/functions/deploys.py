@@ -1,10 +1,9 @@
-"""Functions that wait while their code is replaced by another release, which renames, adds and
-removes steps.
+"""Deploys a release that renames, adds and removes steps while durable functions are waiting.
 
     python -m chaos.live.functions.deploys --orders 1000
 
-Afterwards each step of either release was taken once, and each function has ended as the second
-release says. Exit code 1 if not.
+Each step of either release must run once, and each function must return the result that the second
+release defines. Otherwise the exit code is 1.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ SENDERS = 16
 
 
 def differences(book: Path, results: dict[int, Any]) -> list[str]:
-    """What should not be."""
+    """Describes each step that did not run exactly once, and each wrong result."""
     taken = Counter(book.read_text().splitlines())
     found = [
         f"order {number}: {step} {taken[f'{step} {number}']} times"

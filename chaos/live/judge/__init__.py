@@ -1,7 +1,7 @@
-"""Judges what a run left behind. Each rule must find the fault that tests plant for it.
+"""Checks the history of a run. Each rule must detect the violation that tests plant for it.
 
-`promises.py` holds what every harness asks of any cluster; the other rules, one per file, need the
-whole history of a run.
+`promises.py` has the guarantees that every harness checks. The other rules, one per file, need the
+complete history of a run.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ RULES = (
 
 
 def judge(history: History) -> list[Fault]:
-    """Everything that breaks a promise."""
+    """Returns all violations in the history."""
     faults = []
     for name, rows in history.nodes.items():
         life, is_partial = Life(history.told, WHOLE), name in history.replaced

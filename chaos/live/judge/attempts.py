@@ -1,4 +1,4 @@
-"""Attempts are numbered one by one, each is one run, and the last one ended the job."""
+"""Checks that attempts are numbered consecutively, each runs once, and the last ends the job."""
 
 from __future__ import annotations
 
@@ -35,5 +35,5 @@ def judge(history: History) -> Iterator[Fault]:
 
 
 def _has_gap(told: list[int]) -> bool:
-    """A timeline may have forgotten the oldest attempts, none in between."""
+    """A timeline may drop its oldest attempts, but none in the middle."""
     return bool(told) and told != list(range(told[0], told[0] + len(told)))

@@ -1,4 +1,4 @@
-"""No job is cancelled that nobody wanted cancelled."""
+"""Checks that a job is cancelled only if a client asked for that."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Nothing starts before its time, whatever becomes of the nodes' clocks, but for jumps so small
-that a node is to believe them.
+"""Checks that no job starts early, apart from clock jumps small enough for nodes to accept.
 
-Measured by the clock that clients and workers share and that never jumps.
+Times come from the monotonic clock that clients and workers share.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from collections.abc import Iterator
 from chaos.live.judge.history import Fault, History
 
 RULE = "not early"
-TOLERANCE_S = 0.05  # a delay is kept in whole milliseconds, by clocks that are steered
+TOLERANCE_S = 0.05  # delays are rounded to milliseconds, and clocks are slewed
 
 
 def judge(history: History) -> Iterator[Fault]:

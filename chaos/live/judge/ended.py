@@ -1,4 +1,4 @@
-"""Every job ended once, in a way that its kind permits."""
+"""Checks that every job ended exactly once, with an outcome that its task allows."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _complaint(row: Row) -> str:
     if status not in ENDED:
         return f"has not ended: {status}, {row['reason']}"
     if status == "cancelled":
-        return ""  # for another rule
+        return ""  # cancelled.py checks this case
     if DOOMED in str(payload).split():
         return "" if status == "failed" else f"was doomed and is {status}"
     if status == "failed":

@@ -1,4 +1,4 @@
-"""Gathers what a run left behind into one history."""
+"""Collects the records of clients, workers and nodes into one history."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from chaos.live.judge.history import History, Omission, Recurrence, Row
 from chaos.live.processes import LocalCluster, NodeChild
 from quorate.drill import journal
 
-AT_ONCE = 8  # questions to the cluster
+AT_ONCE = 8  # concurrent requests to the cluster
 OMITTED = ("missed", "skipped", "merged")
 T = TypeVar("T")
 
 
 async def gather(cluster: LocalCluster, told: Told, runs_file: Path, owed_until_ms: int) -> History:
-    """The cluster must have come to rest. Schedules owe what was due until `owed_until_ms`."""
+    """The cluster must be idle. Schedules must account for occurrences up to `owed_until_ms`."""
     told.runs = journal.read(runs_file)
     history = History(told)
     for node in cluster.nodes:
@@ -54,7 +54,7 @@ async def _some_at_once(questions: Iterable[Awaitable[T]]) -> list[T]:
 
 
 async def is_decided(cluster: LocalCluster, until_ms: int) -> bool:
-    """Whether every schedule has gone past this moment."""
+    """Whether every schedule has advanced past `until_ms`."""
     for schedule_id in SCHEDULES:
         following = (await cluster.get(f"/v1/schedules/{schedule_id}"))["next_nominal"]
         if following is None or _ms(following) <= until_ms:
@@ -65,9 +65,9 @@ async def is_decided(cluster: LocalCluster, until_ms: int) -> bool:
 def answerable(
     step_ms: int, created_ms: int, until_ms: int, spoken_of: Sequence[int]
 ) -> tuple[int, int]:
-    """The first and the last occurrence that a schedule owes: from its creation on, whoever speaks
-    of them or not. One step more is forgiven there, as the first was planned a little before the
-    creation was in the log."""
+    """Returns the first and last occurrence that a schedule must account for. The range starts at
+    its creation, whether or not `spoken_of` reaches back that far. It allows one extra step there,
+    because the first occurrence was planned shortly before the creation entered the log."""
     begin_ms = created_ms + 2 * step_ms
     if not spoken_of:  # The range is empty if the run ended before `begin_ms`.
         return begin_ms, until_ms
@@ -83,7 +83,7 @@ async def _recurrence(cluster: LocalCluster, schedule_id: str, owed_until_ms: in
     runs: dict[str, int] = {}
     omitted: dict[tuple[int, int, str], Omission] = {}
     buffered: set[int] = set()
-    for node in cluster.nodes:  # each remembers what it saw; together they saw everything
+    for node in cluster.nodes:  # each node may have only part of the history
         for run in await _pages(cluster, node, f"{path}/runs?limit=500", "items"):
             runs[run["job_id"]] = _ms(run["nominal_at"])
         for event in await _pages(cluster, node, f"{path}/timeline?limit=500", "events"):
@@ -104,8 +104,9 @@ async def _recurrence(cluster: LocalCluster, schedule_id: str, owed_until_ms: in
 
 
 def waiting(told: Recurrence, buffered: set[int], count: int) -> list[int]:
-    """So many occurrences wait, says the schedule: those with an event of it, of which the oldest
-    leave first, then such that nothing else is known of, as missed ones wait without an event."""
+    """Identifies the `count` occurrences that the schedule reports as buffered. Those with a
+    `buffered` event come first, newest first. Unrecorded ones follow, as missed ones have no event.
+    """
     launched = {at_ms for at_ms, _ in told.launched}
     known = sorted(buffered - launched, reverse=True)
     silent = [

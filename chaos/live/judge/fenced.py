@@ -1,4 +1,4 @@
-"""Two executions of one job at a time only if the older one was fenced: its result is not used."""
+"""Checks that two attempts of a job overlap only if the older one was fenced off."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def judge(history: History) -> Iterator[Fault]:
 
 def _overlap(one: Run, other: Run) -> bool:
     if one.ended_s is None or other.ended_s is None:
-        return False  # the worker of one died, nobody knows when
+        return False  # a worker died at an unknown time
     return one.begun_s < other.ended_s and other.begun_s < one.ended_s
 
 
 def _was_given_up(history: History, run: Run) -> bool:
-    """Whether the cluster says that this attempt ended in another way than with its result."""
+    """Whether the timeline shows that this attempt ended without its result being used."""
     events = history.timelines.get(run.job_id, ())
     ends = [
         event["event"]

@@ -1,4 +1,4 @@
-"""What must hold of a cluster of real processes, whatever befell it: for all tests with faults."""
+"""Health checks that a cluster of real processes must pass after any fault."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import Any
 
 from chaos.live.processes import LocalCluster, NodeChild
 
-RECORD = re.compile(r"\d{4}-\d\d-\d\d \S+ [A-Z]+ ")  # how each begins
+RECORD = re.compile(r"\d{4}-\d\d-\d\d \S+ [A-Z]+ ")  # the start of a log record
 JOB_FAILED = " ERROR quorate.task."
 ALARMS = (" ERROR ", " CRITICAL ", "Traceback (most recent call last)")
 
 
 class Broken(Exception):
-    """The run cannot go on; the reason is a finding."""
+    """The run cannot continue, and the reason counts as a violation."""
 
 
 async def listed(cluster: LocalCluster, node: NodeChild) -> list[dict[str, Any]]:
-    """All jobs that one node knows by itself, newest first."""
+    """Returns all jobs in this node's local state and history, newest first."""
     found: list[dict[str, Any]] = []
     cursor = ""
     while True:
@@ -33,8 +33,8 @@ async def listed(cluster: LocalCluster, node: NodeChild) -> list[dict[str, Any]]
 async def last_states(
     cluster: LocalCluster, nodes: Sequence[NodeChild], patience_s: float = 20.0
 ) -> dict[str, tuple[int, str]]:
-    """Log position and digest of each node: once all are equal, or when patience ends. Raises
-    Broken if two ever had different states at one position."""
+    """Returns each node's log index and digest once all are equal, or after `patience_s`. Raises
+    Broken if two nodes had different digests at the same index."""
     states: dict[str, tuple[int, str]] = {}
     digests: dict[int, set[str]] = {}
 
@@ -53,7 +53,7 @@ async def last_states(
 
 
 async def equal_digests(cluster: LocalCluster, patience_s: float = 20.0) -> None:
-    """Raises Broken unless all nodes come to one position with one state."""
+    """Raises Broken unless all nodes converge on the same log index and digest."""
     states = await last_states(cluster, cluster.nodes, patience_s)
     if len(set(states.values())) > 1:
         raise Broken(f"no equal digests within {patience_s:g} s: {states}")
@@ -62,7 +62,7 @@ async def equal_digests(cluster: LocalCluster, patience_s: float = 20.0) -> None
 async def metric_faults(
     cluster: LocalCluster, name: str, ordered: Collection[str] = ()
 ) -> list[str]:
-    """What a healthy node never counts, but for the errors of consensus that a fault ordered."""
+    """Reports the node's nonzero error counters, except the consensus errors in `ordered`."""
     node = next(one for one in cluster.nodes if one.name == name)
     status = await cluster.get("/v1/cluster", node)
     errors = status["consensus"]["errors"]
@@ -71,7 +71,7 @@ async def metric_faults(
     samples: dict[str, str] = {}
 
     async def shown() -> bool:
-        """Totals come once the node has caught up after its start."""
+        """Totals appear only after a restarted node has caught up."""
         text = await cluster.get("/metrics", node)
         samples.update(line.rsplit(" ", 1) for line in text.splitlines() if line[:1] not in "#")
         return "machine_bugs_total" in samples
@@ -88,7 +88,7 @@ async def metric_faults(
 
 
 def alarms(children: list[Any]) -> list[str]:
-    """Lines of the logs that no fault of ours explains; each is told once."""
+    """Returns the log lines that indicate unexpected errors. Each line is reported only once."""
     found = []
     for child in children:
         lines = child.log_text().splitlines()
@@ -99,7 +99,7 @@ def alarms(children: list[Any]) -> list[str]:
 
 
 def _alarming(lines: list[str]) -> Iterator[str]:
-    """Without the failures of jobs, which our tasks are told to have, and their tracebacks."""
+    """Yields error lines, except for the intended failures of jobs and their tracebacks."""
     is_of_job = False
     for line in lines:
         if RECORD.match(line):

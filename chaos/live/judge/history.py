@@ -1,6 +1,6 @@
-"""What is known of one run once it is over: told by clients, by workers and by the nodes.
+"""The history of a finished run, as recorded by clients, workers and nodes.
 
-Plain data without a process behind it, so that tests can doctor it.
+It is plain data, so tests can alter it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ ENDED = ("completed", "failed", "cancelled")
 
 @dataclass(frozen=True)
 class Omission:
-    """Occurrences that were not launched, from the first to the last, and why."""
+    """A range of occurrences that were not launched, and the reason."""
 
     first_ms: int
     last_ms: int
@@ -27,7 +27,7 @@ class Omission:
 
 @dataclass
 class Recurrence:
-    """A schedule with one occurrence every `step_ms`, and the time that it is answerable for."""
+    """A schedule with one occurrence every `step_ms`, and the period that it must account for."""
 
     step_ms: int
     from_ms: int
@@ -44,27 +44,27 @@ class History:
     nodes: dict[str, dict[str, Row]] = field(default_factory=dict)  # node name -> job id -> row
     timelines: dict[str, list[Row]] = field(default_factory=dict)  # job id -> events
     recurrences: dict[str, Recurrence] = field(default_factory=dict)
-    digests: dict[str, tuple[int, str]] = field(default_factory=dict)  # node name -> at, digest
-    clocks_apart_s: float = 0.0  # that nodes were to believe, one after the other
-    slots: int = 0  # of each worker; 0: not known
-    # Nodes that lost their data: they need not know what ended before they came back.
+    digests: dict[str, tuple[int, str]] = field(default_factory=dict)  # name -> log index, digest
+    clocks_apart_s: float = 0.0  # the largest clock difference that nodes accept
+    slots: int = 0  # per worker; 0 if unknown
+    # Nodes that lost their data. They may lack jobs that ended before they rejoined.
     replaced: set[str] = field(default_factory=set)
 
     def rows(self) -> Iterator[tuple[str, Row]]:
-        """Every job as every node has it."""
+        """Yields (node name, row) for every job on every node."""
         for name, rows in self.nodes.items():
             for row in rows.values():
                 yield name, row
 
     @property
     def jobs(self) -> dict[str, Row]:
-        """Every job once, as whichever node tells it."""
+        """One row per job, from any node that has it."""
         return {job_id: row for rows in self.nodes.values() for job_id, row in rows.items()}
 
 
 @dataclass(frozen=True)
 class Fault:
-    """A promise that was broken. `job_id` may be empty."""
+    """A violation of a rule. `job_id` may be empty."""
 
     rule: str
     text: str

@@ -1,4 +1,4 @@
-"""No worker runs more jobs at a time than it has slots for."""
+"""Checks that no worker runs more jobs at a time than it has slots."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def judge(history: History) -> Iterator[Fault]:
 
 
 def _judge_one(worker: str, runs: list[Run], slots: int) -> Iterator[Fault]:
-    """The first run for which there was no slot; those behind it would only repeat it."""
-    ends_s: list[float] = []  # of what runs
+    """Reports only the first run without a free slot, because later ones repeat the violation."""
+    ends_s: list[float] = []  # the end times of the runs in progress
     for run in sorted(runs, key=lambda each: each.begun_s):
         while ends_s and ends_s[0] <= run.begun_s:
             heappop(ends_s)

@@ -1,5 +1,5 @@
-"""Every occurrence of a schedule was launched exactly once, or written down as left out, once, or
-the schedule says that it still waits, as it may while it is paused."""
+"""Checks that every occurrence of a schedule was launched exactly once, was recorded as omitted, or
+is still buffered, as it may be while the schedule is paused."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _judge(schedule_id: str, recurrence: Recurrence) -> Iterator[Fault]:
     omitted: Counter[int] = Counter()
     for omission in recurrence.omitted:
         covered = range(omission.first_ms, omission.last_ms + 1, step_ms)
-        # Launches in between are not among those left out.
+        # Occurrences in this range that were launched do not count as omitted.
         free = [at_ms for at_ms in covered if at_ms not in launched]
         told = f"{schedule_id} left out {omission.count} for {omission.reason or 'no reason'}"
         if not omission.reason:

@@ -1,8 +1,8 @@
-"""Jobs of one queue and name start in their order: most urgent first, then longest due.
+"""Checks that jobs of one queue and task start in order: by priority, then by due time.
 
-By the time that is in the log, so it says what the cluster decided and not what the network made of
-it. A job may be passed while nobody knows whether it was already given to somebody (an answer that
-is lost with its leader), which takes an election, hence the tolerance.
+The check uses the log's timestamps, so network delays do not affect it. A job may be overtaken
+while its assignment is in doubt because the leader was lost. That lasts for one election, which the
+tolerance allows for.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ def judge(history: History) -> Iterator[Fault]:
 
 
 def _lanes(history: History) -> dict[tuple[str, str], dict[int, list[Start]]]:
-    """First attempts of each queue and name, by priority, longest due first."""
+    """Groups first attempts by queue, task and priority, sorted by due time."""
     at_once = {
         job_id
         for one in history.told.submissions
         for job_id in one.ids
-        if not one.delay_s and not one.existed  # who only found it does not say when it is due
+        if not one.delay_s and not one.existed  # a duplicate says nothing about the due time
     }
     lanes: dict[tuple[str, str], dict[int, list[Start]]] = defaultdict(lambda: defaultdict(list))
     for job_id, row in history.jobs.items():
         told = history.timelines.get(job_id, ())
         first = [each for each in told if (each["event"], each["attempt"]) == ("started", 1)]
         due = _due(row, is_at_once=job_id in at_once or bool(row["schedule_id"]))
-        if first and due:  # a timeline may have forgotten it
+        if first and due:  # a timeline may have dropped the first attempt
             start = Start(_seconds(due), _seconds(first[0]["at"]), job_id)
             lanes[row["queue"], row["name"]][row["priority"]].append(start)
     for levels in lanes.values():
@@ -58,9 +58,9 @@ def _lanes(history: History) -> dict[tuple[str, str], dict[int, list[Start]]]:
 
 
 def _due(row: Row, *, is_at_once: bool) -> str:
-    """When the first attempt was due. A delay begins when a node reads the request, which can be
-    long before it is in the log; a retry is due at a time of its own, so nobody knows it then. If a
-    submission was never answered, its jobs may have had a delay."""
+    """Returns when the first attempt was due, or "" if that is unknown. A delay starts when a node
+    reads the request, which can be long before it is logged, and a retry overwrites the due time.
+    Jobs of an unanswered submission may have had a delay."""
     if is_at_once:
         return str(row["created_at"])
     return str(row["scheduled_at"]) if row["attempt"] == 1 else ""
@@ -69,8 +69,8 @@ def _due(row: Row, *, is_at_once: bool) -> str:
 def _passed(
     waiting: list[Start], passing: list[Start], tolerance_s: float, *, equal: bool
 ) -> Iterator[Fault]:
-    """Whether one of `waiting` was due when one of `passing` started, and started long after it.
-    Of `equal` urgency only who was due before has to be first."""
+    """Reports a job of `waiting` that was due when a job of `passing` started, but started much
+    later. With `equal` priority, only a job that was due earlier must start first."""
     dues_s = [start.due_s for start in waiting]
     latest = list(accumulate(waiting, lambda one, two: max(one, two, key=_started_s)))
     for start in passing:
@@ -85,7 +85,7 @@ def _passed(
         if waited_s > tolerance_s:
             text = f"job {late.job_id} was due and started {waited_s:.3f} s after {start.job_id}"
             yield Fault(RULE, text, late.job_id)
-            return  # the others would tell of the same
+            return  # further reports would repeat this violation
 
 
 def _started_s(start: Start) -> float:

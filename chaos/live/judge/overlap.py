@@ -1,4 +1,4 @@
-"""Of the runs of a schedule that permits no overlap one at a time is alive, retries included."""
+"""Checks that a schedule that forbids overlap has at most one unfinished run at a time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def judge(history: History) -> Iterator[Fault]:
         runs = [row for row in jobs if row["schedule_id"] == schedule_id]
         runs.sort(key=lambda row: int(row["job_id"]))
         for older, newer in pairwise(runs):
-            # Both times are the log's, whose clock never goes back: they compare as text.
+            # Both timestamps come from the log's monotonic time, and compare as strings.
             if older["finished_at"] is None or newer["created_at"] < older["finished_at"]:
                 ids = f"{older['job_id']} and {newer['job_id']}"
                 text = f"runs {ids} of {schedule_id} were alive together"

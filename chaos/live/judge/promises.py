@@ -1,5 +1,7 @@
-"""What must hold in any cluster, one promise per function, by what clients were told: whether it
-goes on, lost power or was restored."""
+"""Checks a cluster against the responses that clients got, with one guarantee per function.
+
+The guarantees also hold after a power loss or a restore. `Cut` marks where the surviving log ends.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from quorate.drill.journal import Run
 
 
 class Life:
-    """One cluster in the line that another one comes from, up to where the next one began."""
+    """One incarnation of a cluster: its clients' record, and the cut at which the next began."""
 
     def __init__(self, told: Told, cut: Cut) -> None:
         self.told = told
@@ -27,8 +29,8 @@ class Life:
 
 @dataclass(frozen=True)
 class Scene:
-    """What is there, and the lives that it comes from: the oldest first. One that `is_partial` need
-    not know what had ended."""
+    """A cluster's observed state, and the incarnations that it comes from, oldest first. With
+    `is_partial`, the state may lack finished jobs."""
 
     lives: list[Life]
     seen: Seen
@@ -38,7 +40,7 @@ class Scene:
         return self.is_partial
 
     def was_done(self, kind: str, job_id: str) -> bool:
-        """Perhaps, and not after the moment."""
+        """Whether this action may have been applied to the job before the cut."""
         return any(
             act.kind == kind and act.is_done is not False and not life.cut.lacks(act.window)
             for life in self.lives
@@ -47,7 +49,7 @@ class Scene:
 
 
 def acknowledged(scene: Scene) -> Iterator[Fault]:
-    """Every job that was acknowledged at or before the moment is there, as it was asked for."""
+    """Every job that was acknowledged at or before the cut exists, with its submitted payload."""
     for life in scene.lives:
         for one in life.told.submissions:
             if one.existed or not life.cut.has(one.window):
@@ -62,7 +64,7 @@ def acknowledged(scene: Scene) -> Iterator[Fault]:
 
 
 def asked(scene: Scene) -> Iterator[Fault]:
-    """Nothing is there from after the moment, nothing that nobody asked for, and nothing twice."""
+    """Every job was submitted by a client, not after the cut, and exists only once."""
     by_mark: dict[str, tuple[Life, Submission]] = {
         mark: (life, one)
         for life in scene.lives
@@ -84,7 +86,7 @@ def asked(scene: Scene) -> Iterator[Fault]:
 
 
 def ended(scene: Scene) -> Iterator[Fault]:
-    """A job that somebody saw end, or cancelled, has ended like that."""
+    """A job keeps the outcome that a client saw, and an acknowledged cancellation holds."""
     for life in scene.lives:
         for one in life.told.endings:
             job_id, job = one.job_id, scene.seen.jobs.get(one.job_id)
@@ -107,7 +109,7 @@ def ended(scene: Scene) -> Iterator[Fault]:
 
 
 def definitions(scene: Scene) -> Iterator[Fault]:
-    """Schedules and calendars are as they were; a version may have moved on, never back."""
+    """Schedules and calendars keep their content. Their versions may grow but never decrease."""
     kinds = (("schedule", scene.seen.schedules), ("calendar", scene.seen.calendars))
     for what, found in kinds:
         stories = [
@@ -127,8 +129,8 @@ def definitions(scene: Scene) -> Iterator[Fault]:
 
 
 def _possible(story: list[Version], cut: Cut, before: list[Version | None]) -> list[Version | None]:
-    """The last version that was acknowledged by then, or what was so `before` this life, and what
-    may have come after it."""
+    """Returns the versions that may be current: the last one acknowledged before the cut (or those
+    from `before` this incarnation), and later ones that may have been applied."""
     sure = [at for at, version in enumerate(story) if cut.has(version.window)]
     last = sure[-1] if sure else -1
     rest = [version for version in story[last + 1 :] if not cut.lacks(version.window)]
@@ -144,7 +146,7 @@ def _fits(possible: Version | None, found: tuple[object, int] | None) -> bool:
 
 
 def keys(scene: Scene) -> Iterator[Fault]:
-    """A repeated request is still one; whoever lives under a unique key holds it, alone."""
+    """Repeated requests get the same ids, and an unfinished job alone holds its unique key."""
     seen = scene.seen
     holders: dict[str, str] = {}
     for job_id, job in seen.jobs.items():
@@ -170,7 +172,7 @@ def keys(scene: Scene) -> Iterator[Fault]:
 
 
 def numbers(scene: Scene) -> Iterator[Fault]:
-    """No number of a job that anybody was told, ever, is given to another one."""
+    """No job id that a client or worker has seen is ever reused."""
     if scene.seen.next_job_id is None:
         return
     told = max((int(job_id) for life in scene.lives for job_id in life.told.ids), default=0)
@@ -184,5 +186,5 @@ PROMISES: tuple[Callable[[Scene], Iterator[Fault]], ...] = (
 
 
 def broken(scene: Scene) -> list[Fault]:
-    """Everything that breaks a promise."""
+    """Returns the violations of all guarantees."""
     return [fault for rule in PROMISES for fault in rule(scene)]

@@ -1,4 +1,4 @@
-"""At the end all nodes stand at one position with one state, and tell every job alike."""
+"""Checks that nodes at the same log index have the same digest, and agree on every job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ COMPARED = ("status", "attempt", "output", "finished_at", "worker_id", "error_ty
 
 def judge(history: History) -> Iterator[Fault]:
     states = set(history.digests.values())
-    if len(states) > len({index for index, _ in states}):  # a worker may still register in between
+    if len(states) > len({index for index, _ in states}):  # a late worker may advance the index
         yield Fault(RULE, f"digests differ: {history.digests}")
     names = list(history.nodes)
     for name in names[1:]:

@@ -1,4 +1,4 @@
-"""What a cluster knows, in the form that promises are judged by, however it was looked at."""
+"""A cluster's observed state in the form that promises.py checks, however it was read."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ class SeenJob:
 
 @dataclass
 class Seen:
-    """`contents` of schedules and calendars are those that clients write down. None: this way of
-    looking does not show it."""
+    """Schedules and calendars have the content that clients record. A field is None if this way of
+    reading the state does not show it."""
 
     jobs: dict[str, SeenJob] = field(default_factory=dict)
     schedules: dict[str, tuple[Any, int]] = field(default_factory=dict)  # content, version
     calendars: dict[str, tuple[Any, int]] = field(default_factory=dict)
     workers: int = 0
     next_job_id: int | None = None
-    requests: dict[str, tuple[str, ...]] | None = None  # idempotency key: the ids it answers
+    requests: dict[str, tuple[str, ...]] | None = None  # idempotency key -> job ids
     uniques: dict[str, str] | None = None  # unique key: the job that holds it
 
 
 def of_rows(rows: Iterable[Row]) -> Seen:
-    """Jobs as a node lists them."""
+    """Builds a Seen from the job rows that a node lists."""
     seen = Seen()
     for row in rows:
-        key = row["unique_key"]  # of its task, as the state names it
+        key = row["unique_key"]  # the state scopes a unique key by task
         seen.jobs[row["job_id"]] = SeenJob(
             row["status"], row["payload"], row["attempt"], row["output"],
             row["schedule_id"] or "", f"{key}\n{row['name']}" if key else "",
@@ -49,7 +49,7 @@ def of_rows(rows: Iterable[Row]) -> Seen:
 
 
 async def ask(cluster: LocalCluster, node: NodeChild) -> Seen:
-    """What one node tells of what there is."""
+    """Reads one node's jobs, schedules, calendars and workers through the API."""
     seen = of_rows(await listed(cluster, node))
     for one in (await cluster.get("/v1/schedules?limit=500&consistency=stale", node))["items"]:
         seen.schedules[one["id"]] = (schedule_content(one), one["version"])

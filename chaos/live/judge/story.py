@@ -1,4 +1,4 @@
-"""All that is known of one job: what clients asked, what workers ran, what the nodes say."""
+"""Formats all records of one job, from clients, workers and nodes, for a failure report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What became of many jobs, by their number: for loads too large to hold every job against."""
+"""Checks job outcomes by counting, for loads that are too large to check job by job."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from chaos.live.clients.told import Told
 
 
 def outcome(told: Told, completed: int) -> tuple[int, int, int]:
-    """Lost, doubled, ran again: of acknowledged jobs, what workers ran, and how many the cluster
-    counts. Every request was answered in the end, so there is no job that nobody was told of."""
+    """Returns how many jobs were lost, duplicated and rerun, from acknowledgements, workers' runs
+    and the cluster's count. Every request was eventually answered, so all job ids are known."""
     ids = [job_id for one in told.submissions for job_id in one.ids]
     ended = Counter(run.job_id for run in told.runs if run.outcome == "completes")
     begun = Counter((run.job_id, run.attempt) for run in told.runs)
@@ -22,7 +22,7 @@ def outcome(told: Told, completed: int) -> tuple[int, int, int]:
 
 
 def silence_ms(moments_s: Sequence[float], from_s: float, until_s: float) -> float:
-    """The longest time in the window in which nothing happened; `moments_s` are in order."""
+    """Returns the longest gap between events in the window. `moments_s` must be sorted."""
     first = bisect.bisect_right(moments_s, from_s)
     inside = moments_s[first : bisect.bisect_left(moments_s, until_s)]
     return max(b - a for a, b in pairwise([from_s, *inside, until_s])) * 1000

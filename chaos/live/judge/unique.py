@@ -1,4 +1,4 @@
-"""Of the jobs of a task with one unique key, one at a time is alive."""
+"""Checks that at most one job per task and unique key is unfinished at a time."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""The files of config/kubernetes on a real Kubernetes: a rolling restart, jobs in pods, scaling.
+"""Tests config/kubernetes on a real Kubernetes: a rolling restart, jobs in pods, and scaling.
 
     chaos/live/kubernetes/one_node.sh up quorate.tar
     chaos/live/kubernetes/one_node.sh run .venv/bin/python -m chaos.live.kubernetes
 
-It needs `kubectl`, an image named quorate, three volumes, and has to reach the services' addresses,
-as nodes of Kubernetes do. Jobs run in the image that `--pods` names.
+It needs `kubectl`, an image named quorate and three volumes. It must be able to reach the services'
+addresses, as Kubernetes nodes can. Jobs run in the image that `--pods` names.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FILES = Path(__file__).parents[3] / "config" / "kubernetes"
 WORKERS = "app=quorate-worker"
 PAUSE_SECONDS = 0.05  # between submissions
 SCALED_JOBS, JOB = 400, {"command": "sleep 8"}
-TARGET, CALM = "10s", "20s"  # of the scaling
+TARGET, CALM = "10s", "20s"  # options of `quorate scaling run`
 READY_SECONDS = 240
 
 
@@ -138,7 +138,7 @@ class Play:
 
 
 async def install() -> str:
-    """The key."""
+    """Applies the manifests, waits for the rollout, and returns the admin key."""
     key = f"qrt_0_{secrets.token_hex(32)}"
     literals = {"cluster_secret": secrets.token_hex(32), "admin_key": key}
     told = [f"--from-literal={name}={value}" for name, value in literals.items()]

@@ -1,1 +1,1 @@
-"""What joins the nodes, and can be cut."""
+"""Networks between nodes into which tests can inject faults."""

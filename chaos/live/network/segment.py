@@ -1,8 +1,8 @@
-"""A network segment of its own for a cluster: one namespace per node, joined by a bridge.
+"""A private network segment for a cluster: one network namespace per node, joined by a bridge.
 
-Packets vanish without anybody being told, as with a broken switch: a cut node's own interface stays
-up and its connections do not close. Needs root, `ip` and a kernel with bridges; nothing outside of
-the names made here is touched.
+Packets are dropped silently, as by a broken switch: a cut node's own interface stays up, and its
+connections stay open. This needs root, `ip` and a kernel with bridges. It changes only the
+namespaces and interfaces that it creates.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from chaos.live.processes import NodeAddress
 
 RAFT_PORT, HTTP_PORT = 7001, 8001
 HOST_NUMBER = 254
-NOBODY = "02:00:00:00:00:01"  # no card has this address
+NOBODY = "02:00:00:00:00:01"  # an unused MAC address
 
 
 def is_possible() -> bool:
-    """Whether this process may make namespaces."""
+    """Whether this process may create network namespaces."""
     if os.geteuid() != 0 or shutil.which("ip") is None:
         return False
     try:
@@ -37,9 +37,9 @@ def _ip(*words: str) -> None:
 
 
 class Segment:
-    """Use as a context manager; `places` are what a LocalCluster takes.
+    """A context manager whose `places` are the addresses for a LocalCluster.
 
-    Each node reaches the others and this process; this process reaches all."""
+    All nodes and this process can reach each other."""
 
     def __init__(self, nodes: int) -> None:
         mark = secrets.token_hex(2)
@@ -49,7 +49,7 @@ class Segment:
         self._ports = [f"qpt{mark}n{n + 1}" for n in range(nodes)]
         self._inner = [f"qif{mark}n{n + 1}" for n in range(nodes)]
         self._narrowed: set[int] = set()
-        self._strayed: list[tuple[int, str]] = []  # what a node sends to an address gets lost
+        self._strayed: list[tuple[int, str]] = []  # blackholed (node, destination address)
 
     @property
     def places(self) -> list[NodeAddress]:
@@ -97,12 +97,12 @@ class Segment:
     # -- faults ----------------------------------------------------------------------------------
 
     def cut_off(self, node: int) -> None:
-        """Nothing reaches or leaves the node (by its position in `places`)."""
+        """Drops all traffic to and from the node with this index in `places`."""
         _ip("link", "set", self._ports[node], "down")
 
     def cut(self, links: Iterable[tuple[str, str]]) -> None:
-        """Nothing more gets from the first node of a pair to the second (by their names): it sends
-        to a card that is not there. This process reaches all nodes, and they reach it."""
+        """Drops traffic from the first named node of each pair to the second, by routing it to an
+        unused MAC address. Traffic between this process and the nodes is unaffected."""
         for name, to in links:
             n = int(name[1:]) - 1
             address = f"{self._net}.{to[1:]}"
@@ -111,12 +111,12 @@ class Segment:
                 "dev", self._inner[n], "nud", "permanent")  # fmt: skip
 
     def cut_between(self, nodes: Sequence[int]) -> None:
-        """The named nodes do not reach one another; all others reach all."""
+        """Isolates these nodes from each other, but not from the remaining nodes."""
         for node in nodes:
             _ip("link", "set", self._ports[node], "type", "bridge_slave", "isolated", "on")
 
     def narrow(self, node: int, kbit_per_s: int) -> None:
-        """What the node sends passes at this rate."""
+        """Limits the node's outgoing bandwidth."""
         port, rate = self._inner[node], f"{kbit_per_s}kbit"
         tc = ("ip", "netns", "exec", self._spaces[node], "tc")
         words = ["qdisc", "add", "dev", port, "root", "handle", "1:", "htb", "default", "1"]

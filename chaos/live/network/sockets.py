@@ -1,4 +1,4 @@
-"""Which process is at the other end of a loopback connection, as the kernel tells (Linux)."""
+"""Finds the process at the other end of a loopback connection (Linux only)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ INODE_OFFSET = 84
 
 
 def inode_of(port: int, table: Path = TABLE) -> str:
-    """The socket whose own end has this port on loopback; "" when there is none."""
+    """Returns the inode of the loopback socket with this local port, or "" if there is none."""
     with suppress(OSError):
         for line in table.read_text().splitlines()[1:]:
             fields = line.split()

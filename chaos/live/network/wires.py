@@ -1,12 +1,12 @@
-"""Proxies in front of the nodes' ports, which can cut, slow down and lose. Work everywhere.
+"""TCP proxies in front of the nodes that can cut, delay and drop traffic, without root.
 
-A node has two: the addresses for Raft and for HTTP that the others know it by. Who dialed a Raft
-port is read from the first bytes, where nodes name themselves (without TLS); who dialed an HTTP
-port is looked up among the processes (on Linux). So every pair has a wire in each direction.
-Clients and workers are not cut: who has learnt a node's proxied address from another passes.
+Each node advertises two proxies, for Raft and for HTTP. The caller of a Raft port is identified
+from the first bytes, in which nodes name themselves (without TLS). The caller of an HTTP port is
+looked up among the processes (on Linux). So each pair of nodes has one wire per direction. Clients
+and workers are never cut, even if they use a proxied address.
 
-What is cut is held and delivered late, as TCP would after its retries; a lost packet is a pause of
-its connection, for the same reason.
+Data on a cut wire is held and delivered late, as TCP's retransmissions would deliver it. For the
+same reason, a lost packet is modelled as a pause of its connection.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Wire:
         self.whole.set()
 
     async def carry(self) -> None:
-        """Returns when a piece of data has come through."""
+        """Waits for as long as the wire's faults delay one chunk of data."""
         if self.delay_s:
             await asyncio.sleep(self.delay_s)
         if self.lost and self.rng.random() < self.lost:
@@ -56,7 +56,7 @@ class Wire:
 
 
 class Wires:
-    """Use as an async context manager; `places` are what a LocalCluster takes."""
+    """An async context manager whose `places` are the addresses for a LocalCluster."""
 
     def __init__(self, nodes: int, seed: int | str) -> None:
         ports = iter(free_ports(4 * nodes))
@@ -124,7 +124,7 @@ class Wires:
             wire.heal()
 
     def reset(self) -> None:
-        """Ends all connections that are open."""
+        """Aborts all open connections."""
         for writer in list(self._open):
             writer.transport.abort()
 
@@ -133,7 +133,7 @@ class Wires:
     async def _join(
         self, call: _Call, to: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """One connection that somebody opened to a node, which listens at the port `to`."""
+        """Proxies one incoming connection to the node that listens on port `to`."""
         try:
             there = await asyncio.open_connection("127.0.0.1", to)
         except OSError:
@@ -156,7 +156,7 @@ class Wires:
             self._open -= both
 
     def who(self, introduction: bytes, but: str) -> str:
-        """The node whose address is in there, other than the one that is called."""
+        """Returns the node other than `but` whose address appears in `introduction`, or ""."""
         for name, place in zip(self._names, self.places, strict=True):
             if name != but and place.advertise.encode() in introduction:
                 return name
@@ -168,7 +168,7 @@ class Wires:
 
 @dataclass(frozen=True)
 class _Way:
-    """How those who call a node at one of its ports are told apart."""
+    """Identifies the callers of one of a node's ports."""
 
     wires: Wires
     called: str
@@ -192,7 +192,7 @@ class _Http(_Way):
 
 
 class _Call:
-    """Both directions of one connection; who dialed may be known only after a moment."""
+    """Both directions of one connection. The caller may be unknown until it sends data."""
 
     def __init__(self, wires: Wires, way: _Way) -> None:
         self._wires = wires
@@ -201,7 +201,7 @@ class _Call:
         self._introduction = b""
 
     def meet(self, port: int) -> None:
-        """The dialer's end of the connection has this port."""
+        """Tries to identify the caller by its source port."""
         self._dialer = self._way.by_port(port)
 
     async def pump(

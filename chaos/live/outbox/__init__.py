@@ -1,1 +1,1 @@
-"""Jobs that are submitted inside transactions of a user's database, while everything is killed."""
+"""Fault tests of the transactional outbox, in which every kind of process is killed."""

@@ -1,13 +1,12 @@
-"""Orders and their jobs in one transaction, while applications, relays, nodes and the database are
-killed: afterwards each committed order has its jobs, once, and no other has any.
+"""Writes orders and their jobs in one transaction, while applications, relays, nodes and the
+database are killed. Each committed order must get its jobs exactly once, and no other order any.
 
     python -m chaos.live.outbox --database postgresql --transactions 10000 --seed 1
     python -m chaos.live.outbox --database all --minutes 60 --progress outbox.txt
 
-With `--minutes`, a round follows the other until the time is over, and the last one is finished.
-Each has the next seed, the next database, and processes and a folder of its own. The seed repeats
-what transactions do and in which order faults come. Exit code 1 after a difference; the first such
-folders are kept.
+With `--minutes`, new rounds start until the time is up. Each round has the next seed, the next
+database, and its own processes and folder. The seed determines the transactions and the order of
+the faults. The exit code is 1 after a violation, and the first failed rounds' folders are kept.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from chaos.live.outbox.stores import KINDS
 from chaos.live.outbox.world import Size, Verdict, play
 
 PROGRESS_S = 60.0
-KEPT_MAX = 5  # folders of rounds with differences
+KEPT_MAX = 5  # the most folders of failed rounds to keep
 
 
 def main() -> int:
@@ -54,7 +53,7 @@ def main() -> int:
     )  # fmt: skip
     parser.add_argument("--mutant", choices=MUTANTS, default="", help="a fault that must be found")
     args = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no process is left behind
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up child processes
     kinds = KINDS if args.database == "all" else (args.database,)
     courses = ("storm", "absences") if args.course == "all" else (args.course,)
     until_s = time.monotonic() + args.minutes * 60
@@ -78,7 +77,7 @@ def main() -> int:
 
 
 class Progress:
-    """What is printed stands in the file, too."""
+    """Prints progress, and also appends it to a file if one is given."""
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
@@ -95,12 +94,12 @@ class Progress:
 
 
 def _round(kind: str, course: str, seed: int, size: Size, mutant: str, progress: Progress) -> bool:
-    """Whether nothing differed."""
+    """Runs one round, and returns whether it found no violation."""
     folder, began_s = Path(tempfile.mkdtemp(prefix="quorate-outbox-")), time.monotonic()
     try:
         playing = play(kind, seed, size, COURSES[course], folder, mutant)
         verdict = asyncio.run(_told(playing, folder, progress))
-    except Exception:  # a finding, or a bug of this program: the next round may do better
+    except Exception:  # a bug in Quorate or in the harness; continue with the next round
         verdict = Verdict(["it could not go on:", *traceback.format_exc().splitlines()], 1)
     holds = verdict.differences == 0
     progress.tell(
@@ -120,7 +119,7 @@ def _round(kind: str, course: str, seed: int, size: Size, mutant: str, progress:
 
 
 async def _told(playing: Coroutine[Any, Any, Verdict], folder: Path, progress: Progress) -> Verdict:
-    """A line every minute: how far it is, and what it takes of the disk."""
+    """Awaits the round, and notes its progress and disk usage every minute."""
     task = asyncio.create_task(playing)
     try:
         while not (await asyncio.wait([task], timeout=PROGRESS_S))[0]:

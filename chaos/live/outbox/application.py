@@ -1,8 +1,8 @@
-"""An application process: one transaction after the other, each with an order and its jobs.
+"""An application process that runs transactions, each of which writes an order and its jobs.
 
-It dies with kill -9 where the plan says so. Each life is a fork of a process that has imported
-everything, so that a death costs milliseconds. A line for each transaction says how it ended for
-the application: the record of what clients were told.
+The process kills itself with SIGKILL where the plan says so. Each incarnation is forked from a
+parent that has imported everything, so a restart takes milliseconds. The application logs one line
+per transaction with the outcome that it saw.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from chaos.live.outbox.ways import Way, ways_to
 from quorate.errors import QuorateError
 
 RECONNECT_S = 0.2
-PATIENCE_S = 30.0  # for one transaction, where a killed server says nothing
-COMMIT_S = 0.004  # in which a commit is probably still on its way
+PATIENCE_S = 30.0  # per transaction, because a killed server may never respond
+COMMIT_S = 0.004  # a commit is probably still in flight during this time
 
 
 @dataclass
 class Work:
-    """Which orders are this process's, and where it writes down what it was told."""
+    """This process's share of the orders, and the file in which it records the outcomes."""
 
     url: str
     seed: int
     numbers: range
     told: Path
-    rate: float  # transactions a second; 0: as many as there can be
-    ways: int | None = None  # so many kinds of connections, the cheapest first; None: all
+    rate: float  # transactions per second; 0 is unlimited
+    ways: int | None = None  # how many connection types to use, cheapest first; None is all
 
 
 def die() -> None:
@@ -51,12 +51,12 @@ def die() -> None:
 
 
 class Life:
-    """From a fork to its death, or to the last order."""
+    """One incarnation of the application, from its fork until it dies or finishes."""
 
     def __init__(self, work: Work, at: mmap.mmap) -> None:
         self._work = work
         self._parent = os.getppid()
-        self._at = at  # outlives this process: the place of the next order in `numbers`
+        self._at = at  # the index of the next order, in shared memory that outlives the fork
         self._ways = [*ways_to(work.url).items()][: work.ways]
         self._open: set[str] = set()
         self._runner = asyncio.Runner()
@@ -65,7 +65,7 @@ class Life:
     def go_on(self) -> None:
         begun_s, first = time.monotonic(), place(self._at)
         for index in range(first, len(self._work.numbers)):
-            if os.getppid() != self._parent:  # it was killed
+            if os.getppid() != self._parent:  # the parent was killed
                 return
             self._at[:8] = (index + 1).to_bytes(8, "little")
             if self._work.rate:
@@ -86,7 +86,7 @@ class Life:
             raise AssertionError("a blocking driver waited")
 
     def _do(self, order: plan.Order) -> None:
-        """One transaction. What fails is not tried again: the database knows what came of it."""
+        """Runs one transaction. A failure is not retried: the database shows the outcome."""
         name, way = self._ways[order.way % len(self._ways)]
         for attempt in count(1):
             if name in self._open:
@@ -94,7 +94,7 @@ class Life:
             try:
                 self._run(way, way.open())
                 self._open.add(name)
-            except Exception as error:  # each driver has its own for a server that is down
+            except Exception as error:  # each driver has its own connection errors
                 if attempt * RECONNECT_S > PATIENCE_S:
                     raise RuntimeError(f"{name}: no connection: {error!r}") from error
                 time.sleep(RECONNECT_S)
@@ -153,14 +153,14 @@ def place(at: mmap.mmap) -> int:
 
 
 def warm_up(work: Work) -> None:
-    """Imports what is imported at first use, which each life would have to do."""
+    """Triggers the lazy imports once, so that the forks need not repeat them."""
     ways_to(work.url)
     with suppress(QuorateError), closing(sqlite3.connect(":memory:")) as link:
         ship.submit_sync(0, 0, "", outbox=link)
 
 
 def run(work: Work) -> int:
-    """A fork after the other, until one gets to the end. Gives the exit code."""
+    """Forks again after each SIGKILL, and returns the exit code of the last fork."""
     warm_up(work)
     at = mmap.mmap(-1, 8)
     while True:

@@ -1,4 +1,4 @@
-"""What befalls a round, by name."""
+"""The fault schedules that a round can follow, by name."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from chaos.live.outbox.faulty_quorate import STEPS
 from chaos.live.outbox.relays import Relays
 from chaos.live.outbox.world import Course, World
 
-OUTAGE_S = 3.0  # of nodes, at most
+OUTAGE_S = 3.0  # the longest outage of nodes
 OF_NODES = ("kill_leader", "kill_leader", "kill_one", "kill_all", "pause_leader", "restart_leader")
 OF_DATABASE = OF_RELAYS = 3
 HOUR_S, WEEK_S = 3_600, 7 * 86_400
-LAST_S = 2.0  # what the applications write before the cluster goes away
+LAST_S = 2.0  # how long applications write before and during an outage
 LEAVING = ("claimed", "submitted", "deleting")
 Fault = Callable[[], Awaitable[None]]
 
 
 async def calm(world: World, relays: Relays) -> None:
-    """Nothing befalls them, which shows how long a job is on its way."""
+    """Injects no faults, to measure the latency from commit to cluster."""
     await world.until_done()
 
 
 async def storm(world: World, relays: Relays) -> None:
-    """All faults, evenly over the transactions, in an order that is drawn anew each time."""
+    """Spreads faults of all kinds evenly over the transactions, in shuffled order."""
     faults: list[Fault] = []
     for number in range(world.size.faults):
         await world.until_done(number / world.size.faults)
@@ -64,8 +64,8 @@ def _all(world: World, relays: Relays) -> list[Fault]:
 
 
 async def relays_die(world: World, relays: Relays) -> None:
-    """Where they leave a batch behind, and nothing else happens. No batch is done without coming to
-    these steps, so all are hit."""
+    """Only kills relays, at the steps where they leave a claimed batch behind. Every batch passes
+    these steps, so each kill happens."""
     for step in LEAVING:
         relays.order("kill", step)
     await world.until_done()
@@ -73,8 +73,9 @@ async def relays_die(world: World, relays: Relays) -> None:
 
 
 async def absences(world: World, relays: Relays) -> None:
-    """The cluster is away for an hour. Then all relays die, some with jobs that the cluster has,
-    and for a week nobody is there. Clocks of nodes are set, and rows of the outbox get older."""
+    """Takes the cluster down for an hour. Then all relays die, some with jobs already submitted,
+    and everything is down for a week. Time passes by shifting clocks and ageing the outbox's rows.
+    """
     await asyncio.sleep(LAST_S)
     await _away(world, HOUR_S)
     relays.stay_dead()
@@ -87,7 +88,7 @@ async def absences(world: World, relays: Relays) -> None:
 
 
 async def _away(world: World, off_s: int) -> None:
-    """All nodes end, and come back when their clocks are off by so much."""
+    """Kills all nodes, and restarts them with their clocks `off_s` ahead."""
     passed_s = off_s if off_s == HOUR_S else off_s - HOUR_S
     await world.cluster.kill_all_nodes()
     world.shop.grow_older(passed_s)

@@ -1,8 +1,8 @@
-"""The command `quorate` whose relays die or stand still at a step of their work, once told to.
+"""The `quorate` command, patched so that its relays die or pause at a chosen step.
 
-A file in the folder that the environment names is an order: `claimed` with the text `kill` ends the
-first relay that comes to that step, with `stop` it gets SIGSTOP. It takes the file away and writes
-down that it was hit. Another variable plants a fault, which the judge must find.
+Each file in the folder that ORDERS_VARIABLE names is a fault order. For example, a file `claimed`
+with the text `kill` kills the first relay that reaches that step, and `stop` sends it SIGSTOP. The
+relay removes the file and records the hit. MUTANT_VARIABLE plants a bug that the judge must find.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from quorate.outbox.table import TABLE
 ORDERS_VARIABLE = "QUORATE_OUTBOX_ORDERS"
 MUTANT_VARIABLE = "QUORATE_OUTBOX_MUTANT"
 HITS = "hits"
-# In the order of a relay's work. `claiming` and `deleting`: before the commit of that.
+# A relay's steps, in order. `claiming` and `deleting` come just before the respective commit.
 STEPS = ("claiming", "claimed", "submitting", "submitted", "deleting", "deleted", "taken over")
-SENDING_S = 0.002  # in which a request is probably still on its way
-CLAIM_SECONDS, POLL_SECONDS = 3, 0.5  # so that a run sees many taken over
+SENDING_S = 0.002  # a request is probably still in flight after this time
+CLAIM_SECONDS, POLL_SECONDS = 3, 0.5  # short, so that a run has many takeovers
 
 
 def come_to(step: str, after_s: float = 0.0) -> None:
-    """Obeys the order for this step, if there is one."""
+    """Kills or stops this process if there is an order for this step."""
     folder = Path(os.environ[ORDERS_VARIABLE])
     order = folder / step
     try:
         what = order.read_text()
-        order.unlink()  # one relay only can do this
+        order.unlink()  # succeeds in only one relay
     except FileNotFoundError:
         return
     with (folder / HITS).open("a") as file:
@@ -88,7 +88,7 @@ def watch_steps() -> None:
 
 
 def deletes_first() -> None:
-    """Rows are gone before the cluster has their jobs."""
+    """Mutant: rows are deleted before the cluster has their jobs."""
     claim = Claims._claim
 
     def claim_and_delete(self: Claims, batch: str, *rest: Any) -> Any:
@@ -100,7 +100,7 @@ def deletes_first() -> None:
 
 
 def new_names() -> None:
-    """Who takes over a batch submits it under a name of his own."""
+    """Mutant: a relay that takes over a batch submits it under a new batch id."""
     take_over = Claims.take_over
 
     def rename(self: Claims) -> Claim | None:

@@ -1,7 +1,7 @@
-"""What must hold once everything is back and the outbox is empty: the rows of committed orders and
-the jobs of the cluster are the same, one by one.
+"""Checks that, once the outbox has drained, the rows of committed orders correspond one to one to
+the jobs in the cluster.
 
-Pure: it looks at what was gathered, so that tests can doctor it.
+The checks read only the collected evidence, so tests can alter it.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ from typing import Any
 from chaos.live.outbox import plan
 from quorate.drill.journal import Run
 
-Key = tuple[int, int]  # an order and the number of its part
-TIME_MS = 250  # by which the replicated clock may be off, and a submission last
-SHOWN = 5  # differences of each rule
+Key = tuple[int, int]  # (order number, part number)
+TIME_MS = 250  # tolerance for the replicated clock and the duration of a submission
+SHOWN = 5  # violations shown per rule
 
 
 @dataclass
 class Evidence:
-    """`told`: what the application heard of each of its transactions that it outlived. `parts`: the
-    rows of the database, with the time at which each was written."""
+    """`told` has the outcome that the application saw for each transaction that it survived.
+    `parts` maps each row in the database to the time at which it was written."""
 
     seed: int
     told: dict[int, str]
     orders: set[int]
     parts: dict[Key, int]
-    left: list[tuple[Any, ...]]  # in the outbox
+    left: list[tuple[Any, ...]]  # rows still in the outbox
     jobs: list[dict[str, Any]]  # as the cluster lists them
     runs: list[Run]
-    told_ms: dict[int, int] = field(default_factory=dict)  # when
+    told_ms: dict[int, int] = field(default_factory=dict)  # when each outcome was seen
     runs_again: int = field(init=False, default=0)
 
 
 def differences(found: Evidence) -> Iterator[tuple[str, str]]:
-    """The rule that is broken, and by what."""
+    """Yields (rule, details) for each violation."""
     for row in found.left:
         yield "left in the outbox", str(row)
     for number, outcome in found.told.items():
@@ -64,7 +64,7 @@ def differences(found: Evidence) -> Iterator[tuple[str, str]]:
 
 
 def _undone_parts(found: Evidence) -> Iterator[tuple[str, str]]:
-    """Whether the savepoints of the application worked, without which it would prove nothing."""
+    """Checks that the application's savepoints worked. Otherwise the run proves nothing."""
     planned = {
         (number, part.number)
         for number in found.orders
@@ -93,7 +93,7 @@ def _changed(found: Evidence, key: Key, job: dict[str, Any]) -> Iterator[str]:
     for name, value in expected.items():
         if job.get(name) != value:
             yield f"{name} is {job.get(name)!r}, not {value!r}"
-    # A delay counts from the submission, however long the way to the cluster took.
+    # A delay counts from the write to the outbox, however long the relay took.
     delay_ms = round(options.get("delay", 0) * 1000)
     due_ms = found.parts[key] + delay_ms
     at_ms = _ms(job["scheduled_at"])
@@ -104,7 +104,7 @@ def _changed(found: Evidence, key: Key, job: dict[str, Any]) -> Iterator[str]:
 def _wrong_runs(
     found: Evidence, jobs: dict[Key, list[dict[str, Any]]]
 ) -> Iterator[tuple[str, str]]:
-    """By what the task wrote down, whatever the cluster says."""
+    """Checks the runs that the task itself recorded, independently of the cluster."""
     ran: dict[Key, set[str]] = defaultdict(set)
     counts = Counter[Key]()
     for run in found.runs:
@@ -126,7 +126,7 @@ def _wrong_runs(
 
 
 def latencies_ms(found: Evidence) -> list[int]:
-    """From the end of each commit until the cluster had the job, by the clock of this machine."""
+    """Returns the sorted times from each commit until the cluster created the job."""
     waits = []
     for job in found.jobs:
         number, _ = _key(job["tags"][0])
@@ -145,7 +145,7 @@ def _key(mark: str) -> Key:
 
 
 def summary(found: Evidence) -> tuple[list[str], int]:
-    """Lines for people, and how many differences there are."""
+    """Returns the lines of the report and the number of violations."""
     rules: dict[str, list[str]] = defaultdict(list)
     for rule, text in differences(found):
         rules[rule].append(text)

@@ -1,5 +1,5 @@
-"""What each transaction does. It follows from the seed and the number of the order alone, so judge
-and application need not tell each other."""
+"""Derives what each transaction does from the seed and the order number alone, so that the judge
+and the application need not communicate."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from random import Random
 from typing import Any, Literal
 
 End = Literal["commit", "roll back", "die"]
-# Where an application dies; `committing`: in another thread, while the commit is on its way.
+# The points at which an application dies. At `committing`, a timer kills it during the commit.
 DEATHS = ("begun", "inserted", "submitted", "committing", "committed")
 DIES, ROLLS_BACK = 0.02, 0.15  # shares of the transactions
-UNDONE = 0.25  # of the parts: in a savepoint that is rolled back
-IN_SAVEPOINT = 0.25  # of the parts: in one that is released
+UNDONE = 0.25  # the share of parts in a savepoint that is rolled back
+IN_SAVEPOINT = 0.25  # the share of parts in a savepoint that is released
 PARTS_MAX = 3
 DELAY_S = 1.5
 NOTES = ("", "plain", "Łódź, 'quoted' \"twice\" \\ % %s :name ?", "🚚\n\tü")
@@ -20,7 +20,7 @@ NOTES = ("", "plain", "Łódź, 'quoted' \"twice\" \\ % %s :name ?", "🚚\n\tü
 
 @dataclass(frozen=True)
 class Part:
-    """A row of the order and its job, which stand or fall together."""
+    """A row of the order and its job, which are committed or rolled back together."""
 
     order: int
     number: int
@@ -30,14 +30,14 @@ class Part:
 
     @property
     def mark(self) -> str:
-        """A tag of the job."""
+        """The tag that identifies this part's job."""
         return f"{self.order}.{self.number}"
 
 
 @dataclass(frozen=True)
 class Order:
     number: int
-    way: int  # to be taken modulo how many ways there are
+    way: int  # selects the connection type, modulo the number of types
     parts: tuple[Part, ...]
     end: End
     dies_at: str
@@ -56,7 +56,7 @@ def order(seed: int, number: int) -> Order:
 def _part(rng: Random, order: int, number: int) -> Part:
     options: dict[str, Any] = {
         "priority": rng.randint(1, 10),
-        "max_retries": rng.randint(10, 15),  # more than workers are lost
+        "max_retries": rng.randint(10, 15),  # enough to outlast all worker kills
         "timeout": rng.randint(60, 600),
         "tags": [f"{order}.{number}", "outbox"],
         "queue": rng.choice(("default", "mail")),

@@ -1,5 +1,5 @@
-"""The relays of a round, and the worker that has one: ordered to die or to stand still at a step of
-their work, started again and woken up."""
+"""Manages a round's relays, including the one in the worker: kills or pauses them at chosen steps,
+and restarts or resumes them."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from chaos.live.processes import Child, LocalCluster
 
 TASKS = "chaos.live.outbox.tasks:app"
 QUORATE = (sys.executable, "-m", "chaos.live.outbox.faulty_quorate")
-ALONE = 2  # beside the one in the worker
+ALONE = 2  # standalone relays, besides the one in the worker
 STOPPED_S = 2.0 * CLAIM_SECONDS
-GONE_S = 0.5  # at most, until a dead one comes back
+GONE_S = 0.5  # the longest delay before a dead relay is restarted
 LOOK_S = 0.05
 
 
 class Relays:
     def __init__(self, cluster: LocalCluster, url: str, folder: Path, rng: Random, mutant: str):
-        self.steps = Counter[str]()  # at which they were struck
+        self.steps = Counter[str]()  # faults injected, by step
         self._cluster, self._url, self._folder, self._rng = cluster, url, folder, rng
         self._orders = folder / "orders"
         self._orders.mkdir()
@@ -38,7 +38,7 @@ class Relays:
         self._hits.touch()
         self._env = {ORDERS_VARIABLE: str(self._orders), MUTANT_VARIABLE: mutant}
         self._children: list[Child] = []
-        self._stopped: dict[int, float] = {}  # pid -> when it is woken up
+        self._stopped: dict[int, float] = {}  # pid -> when to resume it
         self._stay_dead = False
 
     async def start(self) -> None:
@@ -60,18 +60,18 @@ class Relays:
         return Child(name, (*QUORATE, *argv), self._folder, self._env)
 
     def order(self, what: str, step: str) -> None:
-        """`kill` or `stop` for the next one that comes to the step."""
+        """Orders a `kill` or `stop` of the next relay that reaches the step."""
         fresh = self._orders / "new"
         fresh.write_text(what)
         fresh.replace(self._orders / step)
 
     def strike(self) -> None:
-        """kill -9 for any of them, wherever it is."""
+        """Kills a random relay at whatever step it is."""
         self._rng.choice(self._children).signal(signal.SIGKILL)
         self.steps["killed anywhere"] += 1
 
     async def look_after(self) -> None:
-        """For ever: starts those that died, and wakes up those that stood still for long."""
+        """Runs forever: restarts dead relays, and resumes paused ones after STOPPED_S."""
         loop = asyncio.get_running_loop()
         with self._hits.open() as hits:
             while True:
@@ -90,23 +90,23 @@ class Relays:
                 await asyncio.sleep(LOOK_S)
 
     def stay_dead(self) -> None:
-        """Until `revive`, nobody starts those that die."""
+        """Stops restarting dead relays until `revive` is called."""
         self._stay_dead = True
 
     def revive(self) -> None:
         self._stay_dead = False
 
     async def all_dead(self) -> None:
-        """Each should have died by its order; without work it does not."""
+        """Kills the remaining relays, because an idle relay never reaches its ordered step."""
         await asyncio.sleep(STOPPED_S)
         await self.kill()
 
     async def have_obeyed(self) -> bool:
-        """Whether no order waits."""
+        """Whether all fault orders have been carried out."""
         return not any((self._orders / step).exists() for step in STEPS)
 
     def forgive(self) -> None:
-        """No more orders."""
+        """Withdraws all pending fault orders."""
         for step in STEPS:
             (self._orders / step).unlink(missing_ok=True)
 
@@ -114,6 +114,6 @@ class Relays:
         await asyncio.gather(*(child.kill() for child in self._children if child.is_running))
 
     def missed(self) -> list[str]:
-        """Steps at which none was struck."""
+        """Returns the combinations of fault and step that never happened."""
         ordered = [f"{what} {step}" for step in STEPS for what in ("kill", "stop")]
         return [each for each in ordered if not self.steps[each]]

@@ -1,4 +1,4 @@
-"""The user's database, whichever it is: made, asked, and hurt."""
+"""Creates, queries and injects faults into the user's database, of any supported kind."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ TABLES = (
 )
 KINDS = ("sqlite", *SERVERS)
 OUTBOX = "quorate_outbox"
-# The moment that a column holds, so many seconds earlier.
+# SQL for the timestamp in column {0}, minus {1} seconds.
 EARLIER = {
     "sqlite": "strftime('%Y-%m-%d %H:%M:%f', {0}, '-{1} seconds')",
     "postgresql": "{0} - interval '{1} seconds'",
     "mysql": "{0} - INTERVAL {1} SECOND",
 }
-OUTAGE_S = 3.0  # at most
+OUTAGE_S = 3.0  # the longest outage of a server
 
 
 class Store(ABC):
@@ -34,14 +34,14 @@ class Store(ABC):
 
     @abstractmethod
     def connect(self) -> Any:
-        """Of the blocking driver, in autocommit mode."""
+        """Opens an autocommit connection with the blocking driver."""
 
     @abstractmethod
     async def strike(self, rng: Random) -> str:
-        """A fault of the database, over when this returns; says what it was."""
+        """Injects a database fault, waits until it is over, and returns its name."""
 
     def grow_older(self, seconds: int) -> None:
-        """As if so much time had passed since the rows of the outbox were written and claimed."""
+        """Moves the write and claim timestamps of all outbox rows into the past."""
         earlier = EARLIER[self.url.partition(":")[0]]
         columns = ("written_at", "claimed_at")
         changes = ", ".join(f"{name} = {earlier.format(name, seconds)}" for name in columns)
@@ -64,7 +64,7 @@ class SqliteStore(Store):
         return sqlite3.connect(self._path, timeout=60, isolation_level=None)
 
     async def strike(self, rng: Random) -> str:
-        """Nobody else can write; there is no server that could be killed."""
+        """Holds the write lock for a while, because SQLite has no server to kill."""
 
         def hold() -> Any:
             link = sqlite3.connect(
@@ -99,7 +99,7 @@ class ServerStore(Store):
 
 @contextmanager
 def store(kind: str, folder: Path) -> Iterator[Store]:
-    """With the tables of the application."""
+    """Yields a new database that contains the application's tables."""
     if kind == "sqlite":
         made: Store = SqliteStore(folder / "shop.sqlite")
         yield _filled(made)

@@ -1,4 +1,4 @@
-"""The task that orders submit: each run writes down for which part of which order it was."""
+"""The task that orders submit. Each run records its order and part."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The ways in which an application talks to its database: each opens a connection, runs statements
-in a transaction, and names what `outbox=` is given.
+"""Adapters for the database drivers that an application may use. Each opens a connection, runs
+statements in a transaction, and provides the value for `outbox=`.
 
-All have one interface of coroutines. Those of blocking drivers never wait, so the application runs
-them without an event loop, as such programs have none.
+All adapters have the same async interface. Those of blocking drivers never suspend, so the
+application runs them without an event loop, as a real blocking program would.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 
 class Way:
-    """A blocking driver with the interface of PEP 249. Transactions begin by themselves."""
+    """A blocking PEP 249 driver, whose transactions begin implicitly."""
 
     is_async = False
 
@@ -95,7 +95,7 @@ class AsyncpgWay(AsyncWay):
 
 
 class SqlalchemyWay(Way):
-    """`Connection` or `Session`, whatever `connect` opens."""
+    """A SQLAlchemy `Connection` or `Session`, whichever `connect` opens."""
 
     async def execute(self, statement: str) -> None:
         from sqlalchemy import text
@@ -152,7 +152,7 @@ def _sqlalchemy(url: str, async_url: str) -> dict[str, Way]:
 
 
 def ways_to(url: str) -> dict[str, Way]:
-    """All that this kind of database has, not yet open."""
+    """Returns unopened adapters for all drivers of this kind of database."""
     kind, _, rest = url.partition("://")
     if kind == "sqlite":
         return _sqlite(rest.removeprefix("/"))

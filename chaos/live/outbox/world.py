@@ -1,5 +1,5 @@
-"""One round: a cluster, a database, applications and relays, what befalls them, and what was there
-when all had come back."""
+"""Runs one round: starts a cluster, a database, applications and relays, injects faults, and
+collects the evidence after everything has recovered."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WORK_S, DRAIN_S = 3_600.0, 240.0
 
 @dataclass
 class Size:
-    """`rate`: transactions a second of all applications; 0: as many as there can be."""
+    """`rate` is the transactions per second of all applications together, or 0 for unlimited."""
 
     transactions: int = 10_000
     faults: int = 78  # three of each; see courses.py
@@ -44,7 +44,7 @@ class Size:
 class Verdict:
     lines: list[str] = field(default_factory=list)
     differences: int = 0
-    struck: Counter[str] = field(default_factory=Counter)  # faults
+    struck: Counter[str] = field(default_factory=Counter)  # injected faults
     missed: list[str] = field(default_factory=list)  # steps at which no relay was struck
 
 
@@ -71,24 +71,24 @@ class World:
             await application.start()
 
     async def kill(self) -> None:
-        """What is left of the applications."""
+        """Kills the applications that still run."""
         for application in self._applications:
             if application.is_running:
                 await application.kill()
 
     def is_busy(self) -> bool:
-        """Whether there are transactions left to do. Raises what ended an application early."""
+        """Whether any application still runs. Raises RuntimeError if one has failed."""
         if failed := [each.last_words() for each in self._applications if each.returncode]:
             raise RuntimeError(f"applications ended: {failed}")
         return any(each.is_running for each in self._applications)
 
     def done(self) -> int:
-        """How many transactions the applications are through with."""
+        """Returns the number of transactions with a recorded outcome."""
         return self._told.read_bytes().count(b"\n") if self._told.exists() else 0
 
     async def until_done(self, share: float = 1.0) -> None:
-        """Until so much of the work is done; all of it is when the applications have ended, as they
-        are not through with a transaction in which they died."""
+        """Waits until this share of the transactions is done. For the whole, it waits until the
+        applications exit, because a transaction in which one died has no recorded outcome."""
 
         async def is_done() -> bool:
             await asyncio.sleep(LOOK_S)
@@ -99,8 +99,8 @@ class World:
         await self.cluster.until(is_done, "the applications", WORK_S)
 
     async def rest(self) -> None:
-        """Until the outbox is empty and all jobs have ended. What does not come to rest is for the
-        judge, who knows more of it."""
+        """Waits until the outbox is empty and all jobs have ended. A timeout is ignored, because
+        the judge reports the leftovers in more detail."""
         await self.cluster.ready()
         with suppress(TimeoutError):
             await self.cluster.until(self._is_drained, "the outbox", DRAIN_S)
@@ -131,14 +131,14 @@ class World:
         )
 
 
-# What befalls them while the applications work; afterwards every process runs.
+# Injects faults while the applications work. Afterwards every process runs again.
 Course = Callable[[World, Relays], Awaitable[None]]
 
 
 async def play(
     kind: str, seed: int, size: Size, course: Course, folder: Path, mutant: str = ""
 ) -> Verdict:
-    """A whole round in an empty folder, from the first process to the last."""
+    """Runs a whole round in an empty folder."""
     env = {JOURNAL_VARIABLE: str(folder / "runs")}
     async with AsyncExitStack() as stack:
         shop = stack.enter_context(store(kind, folder))
@@ -174,7 +174,7 @@ def _speed(found: Evidence) -> str:
 
 
 async def _first_of(*works: Coroutine[Any, Any, None]) -> None:
-    """Raises what that one raised; the others are cancelled."""
+    """Waits for the first coroutine to end, cancels the others, and re-raises its exception."""
     tasks = [asyncio.create_task(work) for work in works]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

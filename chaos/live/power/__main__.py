@@ -1,11 +1,11 @@
-"""Losses of power for real nodes: nothing that a client was told may be lost, and nodes start.
+"""Simulates power losses of real nodes, which must restart and keep all acknowledged writes.
 
     python -m chaos.live.power --minutes 60 --seed 7
 
-A library that is preloaded writes down every file operation of the nodes. From any moment of that
-log the disks are rebuilt as a loss of power may have left them. The seed chooses what clients ask
-for, when power is lost and what survives; the machine decides how far the nodes had come. After a
-failure the folder with disks and logs stays.
+A preloaded library logs every file operation of the nodes. For any position in that log, the disks
+are rebuilt as a power loss could have left them. The seed determines the requests, when power is
+lost and what survives, but not how far the nodes had got. After a failure, the folder with disks
+and logs is kept.
 """
 
 from __future__ import annotations

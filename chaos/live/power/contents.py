@@ -1,9 +1,9 @@
-"""What a loss of power may leave of one file's content.
+"""Models what a power loss can leave of one file's content.
 
-The kernel keeps a file in pages and writes them back when it likes, whole or torn at a sector. So
-each sector holds what it held after some of its writes, in their order: never a later one without
-an earlier one to the same sector. A size travels apart from the data: where it came first, zeros
-are read. What a truncation cut off never returns once that has reached the disk.
+The kernel writes cached pages back at any time, whole or torn at a sector boundary. So each sector
+holds the result of some prefix of the writes to it. The file size is persisted separately, and if
+it reaches the disk before the data, reads return zeros. Truncated data never reappears once the
+truncation is on disk.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from chaos.live.power.oplog import Kind
 SECTOR_BYTES = 512
 PAGE_BYTES = 4096
 
-# Of a sector's or page's versions, which survives: from the first that may to the last.
+# Chooses the surviving version of a sector or page, given the first and last possible ones.
 Choice = Callable[[int, int], int]
 
 
 class Change(NamedTuple):
-    kind: int  # WRITE; SIZE and GROW, whose offset is the size
+    kind: int  # WRITE, SIZE or GROW; for the last two, `offset` is the new size
     offset: int
     data: bytes = b""
 
 
 class Content(NamedTuple):
-    """Zeros follow `data` up to `size`: most of a journal's file is space that waits for use."""
+    """`data`, padded with zeros to `size`. Most of a journal file is preallocated space."""
 
     data: bytes
     size: int
@@ -40,14 +40,14 @@ class Content(NamedTuple):
 
 @dataclass(eq=False)
 class File:
-    """All that was done to it, and how much of that a sync has made durable."""
+    """All changes to a file, of which the first `synced` are durable."""
 
     changes: list[Change] = field(default_factory=list)
     synced: int = 0
-    is_mapped: bool = False  # somebody writes to it unseen: nobody may count on what is in it
+    is_mapped: bool = False  # writes through mmap are not recorded, so the content is unknown
 
     def seen(self) -> Content:
-        """As running processes see it."""
+        """Returns the content that running processes see."""
         return _applied(self.changes)
 
     def after_power_loss(self, rng: Random) -> Content:
@@ -59,12 +59,12 @@ class File:
 
 
 def _sized(rng: Random, count: int) -> int:
-    """How many of the pending changes the size on the disk knows of."""
+    """Chooses how many of the pending changes the file size on disk reflects."""
     return rng.choice((0, count, rng.randint(0, count)))
 
 
 def _choice(rng: Random) -> Choice:
-    """Nothing was written back, everything was, or each sector at a moment of its own."""
+    """Chooses whether nothing, everything or a random prefix per sector was written back."""
     return rng.choice((lambda first, last: first, lambda first, last: last, rng.randint))
 
 
@@ -88,7 +88,7 @@ def _paste(content: bytearray, offset: int, data: bytes) -> None:
 def _survivors(
     durable: Content, pending: Sequence[Change], sized: int, unit_bytes: int, choose: Choice
 ) -> Content:
-    """`durable` with what has survived of `pending`, of which the first `sized` made the size."""
+    """Applies the surviving part of `pending`. Its first `sized` changes determine the size."""
     size = cut_to = durable.size
     units: dict[int, list[tuple[int, int, bytes]]] = {}  # (number, where in the unit, data)
     cuts: list[tuple[int, int]] = []  # (number, size)
@@ -104,7 +104,7 @@ def _survivors(
         if number < sized:
             size = offset if kind == Kind.SIZE else max(size, end)
             cut_to = min(cut_to, size)
-    content = bytearray(durable.data[:cut_to])  # what was beyond is gone, also if the file grew
+    content = bytearray(durable.data[:cut_to])  # truncated data stays gone, even if the file grew
     for unit, writes in units.items():
         start = unit * unit_bytes
         if start >= size:

@@ -1,11 +1,11 @@
-"""The disks of all machines, as a log of operations tells them, and what a loss of power leaves.
+"""Replays the log of file operations, and rebuilds each machine's disk after a power loss.
 
-Promised is what POSIX promises: a file that was synced has its content and size, a folder that was
-synced has its names; no sync of one makes another durable. Beyond that names reach the disk in one
-of two ways, which each loss chooses by chance:
+The model gives only POSIX's guarantees: a synced file keeps its content and size, a synced folder
+keeps its entries, and syncing one does not make another durable. For each loss, unsynced folder
+entries reach the disk in one of two randomly chosen ways:
 
-* `journal`: in the order in which they were changed, as ext4 and XFS have it;
-* `any`: each by itself, as POSIX permits.
+* `journal`: in the order of the changes, as on ext4 and XFS;
+* `any`: independently of each other, as POSIX permits.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from chaos.live.power.oplog import Found, How, Kind, Record
 
 @dataclass(eq=False)
 class Folder:
-    """`names` as processes see them; what became of them over time is in the machine's list."""
+    """`names` are the entries that processes see. `Machine.namings` has their history."""
 
     names: dict[str, Node] = field(default_factory=dict)
 
@@ -34,17 +34,17 @@ Node = File | Folder
 
 
 class Naming(NamedTuple):
-    """Names that change together: in which folder, which, and what has it from now on."""
+    """An atomic change of folder entries. Each step is (folder, name, new target or None)."""
 
     steps: tuple[tuple[Folder, str, Node | None], ...]
 
 
 @dataclass
 class Machine:
-    """One disk. `durable` are the namings that a sync of all their folders has followed."""
+    """One disk. A naming is durable once all of its folders have been synced after it."""
 
     top: Folder
-    origin: dict[Folder, dict[str, Node]]  # where the list of namings begins
+    origin: dict[Folder, dict[str, Node]]  # the entries before the first naming
     namings: list[Naming] = field(default_factory=list)
     synced: dict[Folder, int] = field(default_factory=dict)
 
@@ -75,17 +75,17 @@ class Machine:
 
 
 class Disks:
-    """Follows a log, record by record; `write` puts a machine's disk into a folder."""
+    """Replays a log record by record. `write` then rebuilds a machine's disk in a folder."""
 
     def __init__(self) -> None:
         self._machines: dict[str, Machine] = {}
         self._nodes: dict[int, Node] = {}  # by inode
-        self._syncs: dict[tuple[int, int], int] = {}  # (task, inode): what was there when it began
+        self._syncs: dict[tuple[int, int], int] = {}  # (task, inode) -> changes before the sync
 
     # -- following -----------------------------------------------------------------------------
 
     def follow(self, record: Record, root: Path) -> None:
-        """`root` is the folder of all machines."""
+        """Applies one record. `root` is the folder that contains all machines' folders."""
         match record.kind:
             case Kind.IMAGE:
                 self._image(msgspec.msgpack.decode(record.data, type=list[Found]))
@@ -123,7 +123,7 @@ class Disks:
         return next((m for m in self._machines.values() if folder in _folders(m.top)), None)
 
     def _name(self, record: Record, path: list[str], new: list[str] | None = None) -> None:
-        """Everything that changes names."""
+        """Applies a record that can change folder entries."""
         if record.kind == Kind.OPEN:
             self._opened(record, path)
         elif record.kind == Kind.FOLDER:
@@ -165,7 +165,7 @@ class Disks:
         other_path: list[str] | None = None,
         other: Node | None = None,
     ) -> None:
-        """The name of `path` gets another meaning, and that of `other_path` in the same moment."""
+        """Atomically points `path` at `node` and, if given, `other_path` at `other`."""
         steps = []
         for place, meant in ((other_path, other), (path, node)):
             folder = self._find(place[:-1]) if place else None
@@ -181,7 +181,7 @@ class Disks:
             )
 
     def _image(self, found: list[Found]) -> None:
-        """Folders come before what is in them."""
+        """Loads a disk image, in which each folder must precede its contents."""
         nodes: dict[str, Node] = {}
         for entry in found:
             node: Node = Folder()
@@ -203,8 +203,8 @@ class Disks:
     # -- rebuilding ----------------------------------------------------------------------------
 
     def write(self, machine: str, into: Path, rng: Random | None = None) -> str:
-        """Puts the machine's disk into a new folder: as it is after a loss of power that `rng`
-        decides, or without one as its processes left it. Returns what became of the names."""
+        """Writes the machine's disk into a new folder: after a random power loss if `rng` is given,
+        and otherwise intact. Returns how entries were persisted: `journal`, `any` or `kept`."""
         disk = self._machines[machine]
         if rng is None:
             _write(disk.top, {f: f.names for f in _folders(disk.top)}, into, None)
@@ -214,8 +214,8 @@ class Disks:
         return order
 
     def differences(self, machine: str, folder: Path) -> list[str]:
-        """Where a folder is not what the log says that its processes see: it has missed something,
-        and no finding can be believed."""
+        """Compares the real folder with the replayed log. A difference means that the recorder
+        missed an operation, so no result can be trusted."""
         found = []
         told = dict(_walk(self._machines[machine].top, ""))
         real = {str(path.relative_to(folder)): path for path in folder.rglob("*")}
@@ -230,7 +230,7 @@ class Disks:
 
 
 def _parts(name: bytes, root: Path) -> list[str]:
-    """Of a path, from the machine on; empty for one that is not in `root`."""
+    """Splits a path below `root` into parts, the machine first. Returns [] for an empty name."""
     if not name:
         return []
     path = Path(os.path.normpath(os.fsdecode(name)))

@@ -1,7 +1,8 @@
-"""Starts Python programs within milliseconds: forks of a process that has imported everything.
+"""Starts Python programs in milliseconds, by forking a process that has imported everything.
 
-Nodes of a loss of power live for a second, and most of that went into imports. A program is given
-as a command line (`python -m quorate ...`, `python node.py ...`) and runs as if started by it.
+In power-loss tests a node lives for about a second, and imports would take most of that. A program
+is given as a command line (`python -m quorate ...`, `python node.py ...`) and runs as if that
+command had started it.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 
 
 class Order(msgspec.Struct):
-    """A program to start; both outputs are appended to `log`. `whole`: it has not ended before all
-    that it has forked has."""
+    """A request to start a program, with stdout and stderr appended to `log`. With `whole`, the
+    program counts as ended only when all its child processes have ended too."""
 
     number: int
     argv: list[str]
@@ -51,7 +52,7 @@ class Order(msgspec.Struct):
 
 
 class News(msgspec.Struct):
-    """A program has begun; or it has ended with a code, and so have its children."""
+    """Reports that a program has started or, if `code` is set, that it has ended."""
 
     number: int
     pid: int
@@ -59,7 +60,7 @@ class News(msgspec.Struct):
 
 
 class Forked:
-    """As much of `asyncio.subprocess.Process` as the owners of processes need."""
+    """The subset of `asyncio.subprocess.Process` that callers need."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -67,7 +68,7 @@ class Forked:
         self._ended = asyncio.Event()
 
     def send_signal(self, number: int) -> None:
-        """SIGKILL is for all that the process has forked, too, as a loss of power would be."""
+        """SIGKILL goes to the whole process group, as a power loss would."""
         if self.returncode is None:
             (os.killpg if number == signal.SIGKILL else os.kill)(self.pid, number)
 
@@ -82,7 +83,7 @@ class Forked:
 
 
 class ForkServer:
-    """Use as an async context manager; what still runs at its end is killed."""
+    """An async context manager that kills the remaining programs on exit."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
         self._env = {**os.environ, "PYTHONPATH": str(ROOT), **env}
@@ -113,7 +114,7 @@ class ForkServer:
         return await self._begun[number]
 
     async def run(self, words: Sequence[str], log: Path) -> tuple[int, str]:
-        """Exit code and output of `python WORDS`, whose log must be new."""
+        """Runs `python WORDS`, and returns its exit code and output. `log` must be a new file."""
         process = await self.start([sys.executable, *words], log, self._env)
         code = await process.wait()
         return code, log.read_text(errors="replace")
@@ -152,7 +153,7 @@ def preload() -> None:
 
 
 def _serve() -> None:
-    """Takes orders from the standard input until that ends."""
+    """Reads start requests from stdin until it is closed."""
     preload()
     # Orphans become children of this process, so that it learns of their end.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -161,7 +162,7 @@ def _serve() -> None:
     os.set_blocking(reader, False)
     signal.set_wakeup_fd(writer)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the owner of the orders ends them
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the client process ends the programs
     programs = Programs()
     waiting = selectors.DefaultSelector()
     waiting.register(0, selectors.EVENT_READ)
@@ -181,26 +182,26 @@ def _serve() -> None:
                 for line in lines:
                     programs.start(msgspec.json.decode(line, type=Order))
     except BrokenPipeError:
-        pass  # whoever gave the orders was killed
+        pass  # the client process was killed
     finally:
         programs.kill()
 
 
 class Programs:
-    """Those that were started here and have not ended yet, each with a process group."""
+    """The running programs that this server started, each in its own process group."""
 
     def __init__(self) -> None:
-        self._numbers: dict[int, int] = {}  # by process id
-        self._codes: dict[int, int] = {}  # of those that have ended, but for their children
-        self._alone: set[int] = set()  # whose children do not count
+        self._numbers: dict[int, int] = {}  # pid -> order number
+        self._codes: dict[int, int] = {}  # of ended programs whose children may still run
+        self._alone: set[int] = set()  # programs whose children are not waited for
 
     def start(self, order: Order) -> None:
         pid = os.fork()
         if pid == 0:
             _become(order)
-        with contextlib.suppress(OSError):  # it has done so itself
+        with contextlib.suppress(OSError):  # the child has already done it
             os.setpgid(pid, pid)
-        self._numbers[pid] = order.number  # first of all, so that it is not left behind
+        self._numbers[pid] = order.number  # record it first, so that `kill` finds it
         if not order.whole:
             self._alone.add(pid)
         _tell(News(order.number, pid))
@@ -234,7 +235,7 @@ def _tell(news: News) -> None:
 
 
 def _become(order: Order) -> None:
-    """Runs the program in this new process, and ends with it."""
+    """Runs the program in this forked process, and exits with its exit code."""
     code: object = 1
     try:
         os.setpgid(0, 0)

@@ -1,4 +1,4 @@
-"""Holds a cluster that came back from a loss of power against what clients had been told."""
+"""Checks a cluster after a power loss against the responses that clients had received."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OWN_PAYLOAD = "submitted by the judge"
 
 
 async def judge(cluster: LocalCluster, lives: list[Life]) -> list[str]:
-    """All nodes must be ready. Empty if every promise holds."""
+    """Returns the violations. All nodes must be ready."""
     faults: list[str] = []
     patience_s = PATIENCE_S if len(cluster.nodes) > 1 else ALONE_S
 
@@ -57,7 +57,7 @@ async def _lookups(cluster: LocalCluster, lives: list[Life]) -> list[str]:
 
 
 async def _new_job_faults(cluster: LocalCluster, lives: list[Life]) -> list[str]:
-    """Work goes on, and no number is given twice."""
+    """Checks that the cluster accepts a new job, and does not reuse a job id for it."""
     status, answer = 0, None
 
     async def accepted() -> bool:
@@ -83,7 +83,7 @@ async def _new_job_faults(cluster: LocalCluster, lives: list[Life]) -> list[str]
 
 
 def backup_faults(operations: Operations, folder: Path) -> Iterator[str]:
-    """Every backup that the command reported is there, whole."""
+    """Checks that every backup that the command reported exists and is intact."""
     for name, (_, index) in operations.backups.items():
         try:
             found = check(folder / name)["index"]
@@ -95,9 +95,8 @@ def backup_faults(operations: Operations, folder: Path) -> Iterator[str]:
 
 
 async def shelf_faults(fork_server: ForkServer, backup_folder: Path, into: Path) -> list[str]:
-    """What the cluster wrote into its backup folder by itself: every whole backup can be restored,
-    and the kept log leads on from the newest one, unless entries are missing that power took: then
-    it is refused, until the next whole backup."""
+    """Checks the cluster's automatic backups. Every full backup must verify, and the newest must
+    restore with the archived log. A refusal is allowed if the power loss left a gap in that log."""
     faults = []
     for folder in sorted(path for path in backup_folder.iterdir() if path.is_dir()):
         for number, full in enumerate(sorted(folder.glob("full-*.tar"), reverse=True)):

@@ -1,4 +1,4 @@
-"""Compiles `recorder.c` with this machine's compiler, once for each text of it."""
+"""Compiles `recorder.c` with the local C compiler, and caches the result by source hash."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ FLAGS = ("-O2", "-std=gnu11", "-shared", "-fPIC", "-Wall", "-Wextra", "-Werror")
 
 
 class NoRecorderError(Exception):
-    """File operations cannot be recorded on this machine; says why."""
+    """File operations cannot be recorded on this machine. The message says why."""
 
 
 def recorder() -> Path:
-    """The library to preload. Raises NoRecorderError."""
+    """Returns the path of the library to preload. May raise NoRecorderError."""
     if os.uname().sysname != "Linux":
         raise NoRecorderError("file operations are recorded on Linux only")
     source = SOURCE.read_bytes()
@@ -37,7 +37,7 @@ def _compile(library: Path) -> None:
     compiler = next(filter(None, map(shutil.which, COMPILERS)), None)
     if compiler is None:
         raise NoRecorderError(f"there is no C compiler ({', '.join(COMPILERS)})")
-    part = library.with_suffix(f".{os.getpid()}")  # another process may be at the same
+    part = library.with_suffix(f".{os.getpid()}")  # another process may compile it, too
     words = [compiler, *FLAGS, "-o", str(part), str(SOURCE)]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     if done.returncode:

@@ -1,7 +1,7 @@
-"""Clients at work on a recorded cluster, and an operator who takes backups.
+"""The load on a recorded cluster: clients, and an operator who takes backups.
 
-Busy moments and quiet ones take turns: what is not synced for its own sake stays unsynced as long
-as nobody else makes the node write.
+Busy and quiet periods alternate. In a quiet period, data with a missing sync stays unsynced,
+because no other write flushes it.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from chaos.live.power.told import Operations
 BUSY_S = (0.5, 2.5)
 QUIET_S = (0.5, 2.0)
 SUBMITTERS = 3
-# Nothing goes on by itself in quiet moments; and enough log for snapshots at the smallest limit.
+# Schedules never fire, so quiet periods stay quiet. The padding makes nodes take snapshots.
 DEMAND = Demand(("work", "stumble", "doomed"), every_s=(LATER_S,), think_s=0.1, padding="." * 300)
 
 
 @dataclass
 class Scene:
-    """Where clients work, and what operators note."""
+    """What the load needs: the cluster's client, the logs, and the operator's record."""
 
     asker: Asker
     log: OperationLog
@@ -41,7 +41,7 @@ class Scene:
 
 
 class Load:
-    """Runs within `async with`; `life` tells its payloads from those of other ones."""
+    """Runs inside `async with`. `life` makes its payloads unique across incarnations."""
 
     def __init__(self, scene: Scene, life: str) -> None:
         self._scene = scene
@@ -51,10 +51,10 @@ class Load:
         self._tasks = asyncio.TaskGroup()
         self._backed_up = asyncio.Condition()
         self.told = self._clients.told
-        self.backups = 0  # that were tried
+        self.backups = 0  # backups attempted
 
     async def another_backup(self) -> None:
-        """However slow the machine is: by then there was quiet and work."""
+        """Waits for the next backup attempt. This paces a run even on a slow machine."""
         async with self._backed_up:
             tried = self.backups
             await self._backed_up.wait_for(lambda: self.backups > tried)
@@ -72,7 +72,7 @@ class Load:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Whoever is in the middle of something ends it, so that its moment is known."""
+        """Lets requests in flight finish, so that their positions in the log are known."""
         self._stop.set()
         await self._tasks.__aexit__(kind, error, trace)
 
@@ -95,7 +95,7 @@ class Load:
             await asyncio.wait_for(self._stop.wait(), seconds)
 
     async def _back_up(self) -> None:
-        """Like an operator, with the command: on a machine of its own, which is recorded, too."""
+        """Takes backups with the command line, onto a separate disk that is also recorded."""
         scene, rng = self._scene, Random(f"{self._life}/backups")
         while True:
             await self._rest(rng.uniform(*QUIET_S))
@@ -107,7 +107,7 @@ class Load:
             code, said = await scene.fork_server.run(words, scene.logs / f"{name}.log")
             if code == 0:
                 told = next(line for line in said.splitlines() if line.startswith("{"))
-                index = msgspec.json.decode(told)["index"]  # warnings may stand beside it
+                index = msgspec.json.decode(told)["index"]  # the output may also have warnings
                 scene.operations.backups[name] = scene.log.now(), index
             async with self._backed_up:
                 self.backups += 1

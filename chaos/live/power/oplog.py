@@ -1,6 +1,7 @@
-"""The log that `recorder.c` writes: file operations of several processes, in their order.
+"""Reads the log that `recorder.c` writes: the ordered file operations of several processes.
 
-A position in it is a moment. What somebody was told by then rests on records before it.
+A position in the log serves as a timestamp. A response that was received at some position can
+depend only on earlier records.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ MAGIC_BYTES = struct.pack("<I", MAGIC)
 
 
 class Kind(IntEnum):
-    OPEN = 1  # with leave to make or to empty the file
+    OPEN = 1  # with permission to create or truncate the file
     WRITE = 2
     SIZE = 3
     GROW = 4
@@ -33,7 +34,7 @@ class Kind(IntEnum):
     SYNC_BEGINS = 9
     SYNC_ENDED = 10
     MAPPED = 11
-    IMAGE = 12  # written here: a machine got the disk that the record holds
+    IMAGE = 12  # written by `put_image`: the record holds a machine's whole disk
 
 
 class How(IntFlag):
@@ -43,7 +44,7 @@ class How(IntFlag):
 
 
 class Record(NamedTuple):
-    end: int  # where the next one begins
+    end: int  # the position of the next record
     kind: int
     how: int
     task: int
@@ -53,24 +54,24 @@ class Record(NamedTuple):
 
 
 class Found(msgspec.Struct, array_like=True):
-    """A file or folder as it lies on a disk; `path` from the root of all machines."""
+    """A file or folder in a disk image. `path` is relative to the root of all machines."""
 
     path: str
     inode: int
     is_folder: bool
     size: int = 0
-    data: bytes = b""  # without the zeros at its end
+    data: bytes = b""  # without trailing zeros
 
 
 class OperationLog:
-    """`root` holds one folder for each machine; processes that get `env` are recorded."""
+    """`root` holds one folder per machine. Processes that are started with `env` are recorded."""
 
     def __init__(self, root: Path, file: Path) -> None:
         self.root = root.resolve()
         self.path = file.resolve()
 
     def begin(self) -> None:
-        """Empties it. No recorded process may be running."""
+        """Restarts the log with an image of each disk. No recorded process may be running."""
         self.path.unlink(missing_ok=True)
         self.path.touch()
         for machine in sorted(self.root.iterdir()):
@@ -78,7 +79,7 @@ class OperationLog:
 
     @property
     def env(self) -> Mapping[str, str]:
-        """Raises NoRecorderError."""
+        """The environment that turns recording on. May raise NoRecorderError."""
         return {
             "LD_PRELOAD": str(recorder()),
             "QUORATE_DISK_ROOT": str(self.root),
@@ -86,11 +87,11 @@ class OperationLog:
         }
 
     def now(self) -> int:
-        """Everything that anybody can have heard of is before this position."""
+        """Returns the log's end, which comes after every operation that has been observed."""
         return self.path.stat().st_size
 
     def put_image(self, machine: str) -> None:
-        """From here on the machine's disk is what now lies in its folder, all of it durable."""
+        """Logs the current content of the machine's folder as its new, fully durable disk."""
         found = []
         for folder, _, files in os.walk(self.root / machine):
             place = Path(folder)
@@ -114,7 +115,7 @@ class OperationLog:
         return str(path.relative_to(self.root))
 
     def read(self, start: int = 0) -> Iterator[Record]:
-        """Records from a position on; halves, which killed processes leave, are left out."""
+        """Yields the records from `start` on, skipping partial records of killed processes."""
         with self.path.open("rb") as file:
             file.seek(start)
             data = file.read()

@@ -1,8 +1,8 @@
-"""Lives of a cluster: each is recorded from its first moment, and ends with losses of power.
+"""Runs incarnations ("lives") of a cluster, records each, and ends each with power losses.
 
-The log of operations holds every moment of a life, so one recording is good for many losses: the
-disks are rebuilt as they may have been, nodes start from them, and the judge compares. The last
-loss is where the next life goes on.
+The operation log covers a whole incarnation, so one recording serves many losses. For each loss,
+the disks are rebuilt, nodes start from them, and the judge checks the result. The next incarnation
+continues from one of these losses, chosen at random.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ from quorate.drill.journal import JOURNAL_VARIABLE
 
 FLAGS = ["--snapshot-journal-mb", "1", "--worker-ttl-seconds", "5", "--backup-keep", "3"]
 FLAGS += ["--backup-every-seconds", "3"]
-SHELF, OPERATOR = "shelf", "operator"  # the machines beside the nodes
-BACKUPS = (1, 3)  # that an operator takes in each life
-LOSS_WHILE_RUNNING = 0.5  # after each of them
+SHELF, OPERATOR = "shelf", "operator"  # the disks for automatic and manual backups
+BACKUPS = (1, 3)  # the range of manual backups per incarnation
+LOSS_WHILE_RUNNING = 0.5  # the probability after each backup
 REPLACE_TRIES = 5
-LIFE_MAX_S = 900.0  # with all its losses; seconds on a quiet machine
-LIVES_MAX = 3  # then another cluster begins: its jobs have become many
-LOSSES = 5  # of each recording
+LIFE_MAX_S = 900.0  # timeout for an incarnation and its losses, which normally take seconds
+LIVES_MAX = 3  # then a new cluster starts, because jobs accumulate
+LOSSES = 5  # per recording
 
 
 @dataclass(frozen=True)
 class Loss:
-    """One loss of power: when, of which machines, and what chance decides about their disks."""
+    """One power loss: its log position, the affected machines, and the seed for their disks."""
 
     moment: int
     machines: frozenset[str]
@@ -60,7 +60,7 @@ class Loss:
 class Report:
     seed: int
     losses: Counter[str] = field(default_factory=Counter)
-    seconds: list[float] = field(default_factory=list)  # of each loss
+    seconds: list[float] = field(default_factory=list)  # the duration of each check
     figures: Counter[str] = field(default_factory=Counter)
     faults: list[str] = field(default_factory=list)
 
@@ -74,7 +74,7 @@ class Report:
 
 
 class Lives:
-    """Of one cluster: its nodes keep their addresses from disk to disk."""
+    """The incarnations of one cluster. Its nodes keep their addresses throughout."""
 
     def __init__(
         self,
@@ -85,32 +85,32 @@ class Lives:
         report: Report,
         flags: Sequence[str] = (),
     ) -> None:
-        """`flags` for all nodes."""
+        """`flags` are passed to all nodes."""
         self._fork_server = fork_server
         self._log = log
         self._disks, self._folder = log.root, log.root.parent
-        self._places = loopback_places(nodes + (nodes > 1))  # a spare one, to replace others
+        self._places = loopback_places(nodes + (nodes > 1))  # with a spare for node replacements
         self._names = [f"n{number + 1}" for number in range(len(self._places))]
         self._machines = [*self._names, SHELF, OPERATOR]
         self._seed = seed
         self._flags = [*FLAGS, *flags]
         self._report = report
         self._past: list[Life] = []
-        self._told = Told()  # in this life
+        self._told = Told()  # the current incarnation's record
         self._operations = Operations([(0, Members(frozenset(self._names[:nodes])))])
-        self._begun = 0  # what is told before this moment was told in an earlier life
+        self._begun = 0  # the log position at which this incarnation began
         shutil.rmtree(self._disks, ignore_errors=True)
         for name in self._machines:
             (self._disks / name).mkdir(parents=True)
 
     async def live(self, number: int, losses: int, end_s: float = math.inf) -> None:
-        """One recorded life and what may become of it. Stops at the first loss with a fault, and
-        begins none after `end_s`."""
+        """Records one incarnation and checks its power losses. Stops at the first violation, and
+        starts no check after `end_s`."""
         seed = f"{self._seed}.{number}"
         rng = Random(seed)
         log = self._log
         log.begin()
-        shutil.rmtree(_logs(self._disks), ignore_errors=True)  # alarms of earlier lives were told
+        shutil.rmtree(_logs(self._disks), ignore_errors=True)  # earlier alarms are already reported
         self._begun = log.now()
         try:
             await self._record(rng, seed)
@@ -163,7 +163,7 @@ class Lives:
             self._report.faults += [f"the log of operations is wrong: {name}: {m}" for m in missed]
 
     async def _lose_some(self, cluster: LocalCluster, rng: Random) -> None:
-        """One node or a majority loses power under load; the others remember what it had."""
+        """Cuts the power of one node or a majority under load, while the others keep running."""
         nodes = len(cluster.nodes)
         lost = rng.sample(cluster.nodes, rng.choice((1, nodes // 2 + 1)))
         for node in lost:
@@ -179,11 +179,11 @@ class Lives:
         self._report.losses[f"{len(lost)} of {nodes} nodes, under load"] += 1
 
     async def _replace_one(self, cluster: LocalCluster, rng: Random, asker: Asker) -> None:
-        """The spare node takes the place of another one, whose folder is of no use from then on."""
+        """Replaces a random node with the spare one. The old node's folder is then obsolete."""
         _, members = self._operations.members[-1]
         old = rng.choice(cluster.nodes)
         name, *more = sorted(set(self._names) - members.sure)
-        if more:  # an earlier change was cut short: who is a member is not known for sure
+        if more:  # an earlier change was interrupted, so the membership is uncertain
             return
         late = members.late - {old.name} | {name}
         shutil.rmtree(self._disks / name)
@@ -192,11 +192,11 @@ class Lives:
         sure = members.sure - {old.name}
         self._operations.members.append((self._log.now(), Members(sure, late)))
         new = self._node(self._disks, name, late=True)
-        cluster.workers.append(new)  # ended with the others, and not waited for
+        cluster.workers.append(new)  # killed with the others, but not waited for
         await new.start()
         words = ["-m", "quorate", "cluster", "replace", old.node_id, new.node_id]
         code, said = 1, ""
-        for again in range(REPLACE_TRIES):  # it may be repeated, and on a slow machine must be
+        for again in range(REPLACE_TRIES):  # safe to repeat, which a slow machine needs
             log = self._folder / "logs" / f"replace-{self._log.now()}-{again}.log"
             code, said = await self._fork_server.run([*words, "--nodes", ",".join(asker.urls)], log)
             if not code:
@@ -210,7 +210,7 @@ class Lives:
 
     @asynccontextmanager
     async def _running(self, disks: Path, operations: Operations) -> AsyncIterator[LocalCluster]:
-        """All members are ready; who perhaps is one runs, too."""
+        """Starts the cluster and waits for its certain members. Possible members run too."""
         _, members = operations.members[-1]
         env = {JOURNAL_VARIABLE: str(self._folder / "runs")}
         logs, launch = _logs(disks), self._fork_server.start
@@ -236,7 +236,7 @@ class Lives:
     # -- losing power --------------------------------------------------------------------------
 
     def _plan(self, rng: Random, losses: int) -> list[Loss]:
-        """Half of the moments are right after somebody was told something."""
+        """Chooses the losses. About half of them come right after a response."""
         told = moments(self._told, self._operations, self._begun)
         end = self._log.now()
         found = []
@@ -291,7 +291,7 @@ class Lives:
             shutil.rmtree(_logs(folder))
 
     def _go_on(self, loss: Loss) -> None:
-        """The next life begins on the disks that this loss left."""
+        """Prepares the next incarnation on the disks that this loss left."""
         disks = self._until(loss.moment)
         shutil.rmtree(self._disks)
         self._rebuild(disks, loss, self._disks)
@@ -308,7 +308,7 @@ class Lives:
 
 
 def _logs(disks: Path) -> Path:
-    """Where processes that run on these disks write their logs: no part of them."""
+    """Returns the folder for the logs of processes on these disks, which is outside the disks."""
     return disks.with_name(f"{disks.name}-logs")
 
 
@@ -322,7 +322,7 @@ def _single(errors: BaseExceptionGroup[Exception]) -> Iterator[BaseException]:
 
 @asynccontextmanager
 async def recording(folder: Path) -> AsyncIterator[tuple[ForkServer, OperationLog]]:
-    """What lives need, in a folder of their own. Raises NoRecorderError."""
+    """Sets up the fork server and the operation log in `folder`. May raise NoRecorderError."""
     log = OperationLog(folder / "recorded", folder / "operations")
     (folder / "logs").mkdir()
     async with ForkServer(log.env) as fork_server:
@@ -330,7 +330,7 @@ async def recording(folder: Path) -> AsyncIterator[tuple[ForkServer, OperationLo
 
 
 async def run(folder: Path, seed: int, minutes: float, losses: int = LOSSES) -> Report:
-    """Until the minutes are over or a promise is broken. Raises NoRecorderError."""
+    """Runs until the time is up or a violation is found. May raise NoRecorderError."""
     report, end = Report(seed), time.monotonic() + minutes * 60
     async with recording(folder) as (fork_server, log):
         for number in count():

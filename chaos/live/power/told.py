@@ -1,8 +1,7 @@
-"""What was told while everything was recorded: it must still be true of every disk that power
-leaves behind.
+"""Records the responses during a recording, which must still hold after any later power loss.
 
-A moment is a position in the log of operations, taken after the answer had come: all that the
-answer may rest on is before it.
+A timestamp here is a position in the operation log. It is read after the response has arrived, so
+every operation that the response depends on comes before it.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from chaos.live.clients.told import NEVER, Cut, Told, Window
 
 @dataclass(frozen=True)
 class Moment(Cut):
-    """When power was lost. No clock is read here, so nothing is left to doubt."""
+    """The log position of a power loss. It is exact, so no clock tolerance is needed."""
 
     index: int = 0
     now: int = 0
@@ -29,8 +28,8 @@ class Moment(Cut):
 
 
 class Members(NamedTuple):
-    """`sure` vote; `late` began with an empty folder, waiting to be let in. Who is only perhaps a
-    member, because it is being added or removed, is not sure."""
+    """`sure` are the certain voters, without nodes that are being added or removed. `late` are the
+    nodes that started with an empty folder and `--join`."""
 
     sure: frozenset[str]
     late: frozenset[str] = frozenset()
@@ -38,13 +37,13 @@ class Members(NamedTuple):
 
 @dataclass
 class Operations:
-    """What operators were told, with the moment of each."""
+    """The membership changes and backups that operators saw, each with its log position."""
 
     members: list[tuple[int, Members]]
-    backups: dict[str, tuple[int, int]] = field(default_factory=dict)  # its log index, by file
+    backups: dict[str, tuple[int, int]] = field(default_factory=dict)  # file -> position, log index
 
     def until(self, moment: int) -> Operations:
-        """What was told by then, as if it had been told before everything else."""
+        """Returns the operations known at `moment`, with their positions reset to 0."""
         return Operations(
             [(0, members) for at, members in self.members if at <= moment][-1:],
             {name: (0, index) for name, (at, index) in self.backups.items() if at <= moment},
@@ -52,7 +51,7 @@ class Operations:
 
 
 def moments(told: Told, operations: Operations, since: int) -> list[list[int]]:
-    """When something was told, by its kind: moments worth losing power at."""
+    """Returns the positions of responses, by kind. They are good points for a power loss."""
     kinds: list[Iterator[int]] = [
         (one.window.answered for one in told.submissions),
         (one.window.answered for one in told.endings),

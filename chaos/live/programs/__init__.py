@@ -1,1 +1,1 @@
-"""Programs that scenarios run: tasks, workers and nodes that are not as they should be."""
+"""Programs that scenarios run: tasks, and deliberately faulty workers and nodes."""

@@ -1,4 +1,4 @@
-"""What `chaos.live.chat` reads: an answer that comes word by word."""
+"""The task of `chaos.live.chat`, which streams its output word by word."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ app = Scheduler()
 
 @app.task(timeout=None)
 async def say(words: int, words_per_second: float, ctx: Context) -> int:
-    """Numbers, so that readers see what is missing; at an even pace, whatever else goes on."""
+    """Streams consecutive numbers at a steady rate, so that readers can detect gaps."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     for number in range(words):

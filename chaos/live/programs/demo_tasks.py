@@ -28,7 +28,7 @@ def crunch(number: int) -> int:
 
 @app.task(max_retries=4, retry=Retry(strategy="fibonacci", base_seconds=0.2, jitter=False))
 async def flaky(good_attempt: int, ctx: Context) -> str:
-    """Fails until its attempt number is good enough."""
+    """Fails until attempt number `good_attempt`."""
     if ctx.attempt < good_attempt:
         raise ConnectionError(f"attempt {ctx.attempt} found the door closed")
     return f"through at attempt {ctx.attempt}"
@@ -42,8 +42,8 @@ async def hopeless(reason: str) -> None:
 
 @app.task(max_retries=3)
 async def held(gate: str, ctx: Context) -> int:
-    """Runs until this file exists: nothing ends before the demo has done its worst. The result
-    tells which attempt made it."""
+    """Runs until the file `gate` exists, so that it is still running when the demo kills a process.
+    Returns its attempt number."""
     ctx.progress(0.0, "started")
     while not Path(gate).exists():  # noqa: ASYNC110
         await asyncio.sleep(LOOK_S)

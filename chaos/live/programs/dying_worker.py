@@ -1,8 +1,8 @@
-"""`quorate worker`, but that kill -9 hits it between the upload of an output and the report.
+"""`quorate worker`, patched to kill itself between uploading an output and reporting it.
 
     python -m chaos.live.programs.dying_worker APP --nodes URL --large-outputs file:///store
 
-It dies once for each file in the folder QUORATE_DEATHS, now and then."""
+It dies at random, once for each file in the folder that QUORATE_DEATHS names."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""A node as `node.py` starts it, whose clock and disk obey two files in its data folder.
+"""A node like `node.py`, with clock and disk faults controlled by two files in its data folder.
 
-`clock`: by how many milliseconds its wall clock is off. `disk`: what becomes of consensus' files:
-`slow S` lets each sync take S seconds longer, `stuck` holds syncs until the file is gone, `full`
-leaves no space, `broken` fails each sync. Without the files nothing is changed.
+`clock` holds the offset of the wall clock in milliseconds. `disk` affects Raft's files: `slow S`
+adds S seconds to each sync, `stuck` blocks syncs until the file is removed, `full` leaves no space,
+and `broken` fails each sync. Without these files, the node behaves normally.
 
-A variable of the environment names a mutant: a promise that this build does not keep, so that it
-can be shown that the scenarios notice (see mutants.py).
+An environment variable can select a mutant: a planted bug that the scenarios must detect (see
+mutants.py).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cluster.consensus.log.file_system_interface import FileStorage
 from cluster.main import main
 from cluster.settings import Settings
 
-LOOK_S = 0.01  # how often a stuck sync looks whether it may go on
+LOOK_S = 0.01  # how often a stuck sync checks whether it may continue
 
 
 def _told(file: Path) -> list[str]:
@@ -36,7 +36,7 @@ def _told(file: Path) -> list[str]:
 
 
 def shift_clock(file: Path) -> None:
-    """Every clock of this process is off by what the file says; so it is a host of its own."""
+    """Offsets this process's wall clock by the file's value, and gives it its own host id."""
     right = SystemClock.now_ms
 
     def now_ms(self: SystemClock) -> int:
@@ -47,7 +47,7 @@ def shift_clock(file: Path) -> None:
 
 
 class HurtStorage(FileStorage):
-    """The operating system's files, as far as the file permits."""
+    """File storage that injects the fault named in the control file."""
 
     def __init__(self, file: Path) -> None:
         self._file = file

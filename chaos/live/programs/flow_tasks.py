@@ -1,7 +1,7 @@
 """The workflows and jobs of `chaos.live.flows`.
 
-Each writes down what it does, one line with a single append, so that those of several workers never
-mix."""
+Each logs what it does with one append per line, so that lines of several workers never interleave.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ order = app.workflow("order")
 friday = app.workflow("friday")
 FOLDER_VARIABLE = "QUORATE_FLOWS_FOLDER"
 PAGES = 10
-STEP_S = 0.2  # of an order: long enough for every second kill to hit one
-BAD_OF_PICTURES, BAD_OF_ORDERS, BAD_OF_ROWS = 200, 10, 137  # each so many fails
+STEP_S = 0.2  # per step of an order; long enough for about every second kill to hit a step
+BAD_OF_PICTURES, BAD_OF_ORDERS, BAD_OF_ROWS = 200, 10, 137  # one in this many fails
 
 
 def folder() -> Path:
@@ -103,7 +103,7 @@ async def index(numbers: list[int]) -> list[int]:
 
 @app.task(batch=Batch(size=40, wait=1, key=lambda n: n % PAGES, coalesce="latest"), max_retries=50)
 async def refresh(versions: list[int]) -> list[int]:
-    """The newest version of a page, in place of those before it."""
+    """Refreshes only the newest version of each page."""
     return await _done_together("refresh", versions)
 
 

@@ -1,4 +1,4 @@
-"""The functions of `chaos.live.functions`. They write into a book what costs money."""
+"""The durable functions of `chaos.live.functions`. They log their side effects to a file."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from quorate import Context, Scheduler
 app = Scheduler()
 BOOK = Path(os.environ.get("FUNCTIONS_BOOK", "functions.txt"))
 RELEASE = int(os.environ.get("FUNCTIONS_RELEASE", "1"))
-CALL_S = float(os.environ.get("FUNCTIONS_CALL_S", "0.05"))  # of a model
+CALL_S = float(os.environ.get("FUNCTIONS_CALL_S", "0.05"))  # per LLM call
 
 
 def note(*words: object) -> None:
-    """One line, which no other process writes into."""
+    """Appends one line atomically."""
     with BOOK.open("ab", buffering=0) as book:
         book.write(f"{' '.join(map(str, words))}\n".encode())
 
@@ -26,7 +26,7 @@ def answer_of(agent: str, number: int, before: str) -> str:
 
 
 async def ask_model(agent: str, number: int, before: str) -> str:
-    """Is billed when it begins."""
+    """Simulates an LLM call, which is billed when it starts."""
     note("bill", agent, number, os.getpid())
     await asyncio.sleep(CALL_S)
     return answer_of(agent, number, before)
@@ -47,8 +47,8 @@ async def pay(order: int, step: str) -> str:
 
 @app.task(max_retries=5)
 async def order(number: int, ctx: Context) -> list[str]:
-    """The first release reserves, waits for the payment and ships. The second one has another name
-    for the reservation, packs before it ships, and notifies nobody any more."""
+    """Release 1 reserves, notifies, waits for the payment and ships. Release 2 renames the
+    reservation step, drops the notification, and packs before it ships."""
     old, new = ("reserve", number), ("allocate", number)
     if RELEASE == 1:
         done = [await ctx.run(old, pay, number, "reserve")]

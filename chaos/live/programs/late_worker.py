@@ -1,11 +1,11 @@
-"""A worker that never says that it lives, and reports what it has long lost.
+"""A worker that sends no heartbeats, and reports results of attempts that it has already lost.
 
     python -m chaos.live.programs.late_worker --nodes URL,URL --slots 4 --name late1
 
-Speaks the HTTP twin of the worker protocol by itself: `quorate worker` drops such results before
-they leave it. It takes jobs that linger, keeps them until the cluster has given them to others, and
-then says that they are done. Nothing but the number of the attempt tells these results from true
-ones, for it does not say who it is either. Second attempts it runs as it should.
+It implements the HTTP worker protocol itself, because `quorate worker` drops stale results before
+sending them. It takes `linger` jobs, holds them until the cluster has reassigned them, and then
+completes them. It omits its worker id, so only the attempt number marks these results as stale. It
+runs later attempts normally.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import aiohttp
 from chaos.live.programs.tasks import WORK_S
 from quorate.drill.journal import note
 
-LATE_S = (4.0, 4.5, 5.0, 5.5)  # beyond the TTL; another worker's attempt takes that long
+LATE_S = (4.0, 4.5, 5.0, 5.5)  # past the TTL, while another worker runs the next attempt
 WAIT_S = 1.0
 ANSWER_S = 3.0
 PAUSE_S = 0.2
@@ -35,16 +35,16 @@ class Latecomer:
         self._name: str = arguments.name
 
     async def run(self) -> None:
-        """Whenever it has been forgotten it comes again."""
+        """Polls for jobs, and registers again whenever the cluster has dropped this worker."""
         while True:
             offer = {"name": self._name, "slots": self._slots, "tasks": ["linger"]}
             _, answer = await self._insist("POST", "/v1/workers", offer)
             path, ask = f"/v1/workers/{answer['worker_id']}/poll", {"max": self._slots}
             while True:
                 status, answer = await self._insist("POST", path, ask | {"wait": WAIT_S})
-                if status != 200:  # forgotten
+                if status != 200:  # the cluster has dropped this worker
                     break
-                # Not a word until all are done: asking for more would say that it lives.
+                # Do not poll until all jobs are done, because a poll counts as a heartbeat.
                 works = (self._work(job["job_id"], job["attempt"]) for job in answer["jobs"])
                 await asyncio.gather(*works)
 
@@ -56,7 +56,7 @@ class Latecomer:
         await self._insist("PUT", f"/v1/jobs/{job_id}/complete", done)
 
     async def _insist(self, method: str, path: str, body: object) -> tuple[int, Any]:
-        """The first definite answer of any node."""
+        """Tries the nodes in turn until one responds with a status below 500."""
         timeout = aiohttp.ClientTimeout(total=WAIT_S + ANSWER_S)
         while True:
             for url in self._urls:

@@ -1,4 +1,4 @@
-"""Builds that break one promise each: what a scenario is worth shows when it has to find them.
+"""Planted bugs that each break one guarantee, to show that the scenarios detect them.
 
 python -m chaos.live --scenario latecomers --minutes 1 --mutant any_attempt
 """
@@ -24,7 +24,7 @@ MUTANT_VARIABLE = "QUORATE_CHAOS_MUTANT"
 
 
 def any_attempt() -> None:
-    """The machine takes a worker's results of attempts that it has given up."""
+    """The state machine accepts results of stale attempts."""
     for kind in (CompleteJobs, CompleteMany):
         REDUCERS[kind] = _of_now(REDUCERS[kind])
 
@@ -39,7 +39,7 @@ def _of_now(honest: Reducer) -> Reducer:
 
 
 def no_keys() -> None:
-    """The machine forgets idempotency keys."""
+    """The state machine ignores idempotency keys."""
     honest = REDUCERS[SubmitJobs]
 
     def submit(state: State, command: SubmitJobs, effects: Effects) -> Result:
@@ -49,7 +49,7 @@ def no_keys() -> None:
 
 
 def newest_first() -> None:
-    """The leader gives out what became ready last."""
+    """The leader dispatches the newest ready job first."""
 
     def add(lane: Lane, entry: JobEntry) -> None:
         some = to_queue_entry(entry)
@@ -60,7 +60,7 @@ def newest_first() -> None:
 
 
 def too_much_credit() -> None:
-    """The leader believes that a worker takes two more jobs for each slot that gets free."""
+    """The leader doubles the credit that a worker grants."""
     honest = WorkerRegistry.grant
 
     def grant(registry: WorkerRegistry, worker_id: int, credit: int) -> None:
@@ -70,7 +70,7 @@ def too_much_credit() -> None:
 
 
 def old_state() -> None:
-    """A leader answers from its state without asking whether it still leads."""
+    """A leader answers from its state without confirming that it still leads."""
 
     async def confirm(proof: LeadershipProof) -> None:
         proof.mark_proven()

@@ -1,7 +1,7 @@
-"""A node as `node.py` starts it, of a release that knows levels up to the base one only.
+"""A node like `node.py` that simulates an older release, with only the base feature level.
 
-What a later release wrote it cannot read: should it meet any, it says so and ends, because from
-then on it would be another replica than the others. It never should.
+If it receives data of a later level, it reports that and exits, because its replica would diverge.
+That must never happen.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ EXIT_MET = 3
 
 
 class EndingState(OlderState):
-    """Ends the process where the simulation would complain."""
+    """Exits the process where the simulation would report a violation."""
 
     def met(self, what: str) -> None:
         print(f"met {what}, which this release cannot read", file=sys.stderr, flush=True)
@@ -26,7 +26,7 @@ class EndingState(OlderState):
 
 
 class OlderNode(Node):
-    """The release before."""
+    """A node of the previous release."""
 
     highest_level = BASE_LEVEL
     make_raft = EndingState

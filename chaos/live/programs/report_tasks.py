@@ -1,4 +1,4 @@
-"""What a good and a bad release of a template run, for `chaos.live.templates_rollback`."""
+"""The tasks of a good and a bad version of a template, for `chaos.live.templates_rollback`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quorate import Scheduler
 
 app = Scheduler()
 NOTES_VARIABLE = "QUORATE_REPORT_NOTES"
-BAD_S = 0.3  # so that those that have not failed still wait when the release is taken back
+BAD_S = 0.3  # slow, so that the jobs that do not fail are still waiting at the rollback
 
 
 def note(release: str, number: int) -> None:

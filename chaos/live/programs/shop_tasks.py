@@ -1,4 +1,4 @@
-"""What the shop of `chaos.live.shop` does with payments and pages: it writes down that it did."""
+"""The tasks of `chaos.live.shop`, which log each payment and page that they process."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ PAUSE_S = 0.002
 
 
 def note(*words: object) -> None:
-    """One line, which no other process writes into."""
+    """Appends one line atomically."""
     with BOOK.open("ab", buffering=0) as book:
         book.write(f"{' '.join(map(str, words))}\n".encode())
 
 
 @app.task(kind="thread")
 def pay(event: str, body: dict[str, Any], ctx: Context) -> None:
-    """Long enough for the next payment of this customer to come in between, if it could."""
+    """Takes long enough to reveal an overlap with the same customer's next payment."""
     note("begin", body["customer"], body["id"], ctx.job_id)
     time.sleep(PAUSE_S)
     note("end", body["customer"], body["id"], ctx.job_id)

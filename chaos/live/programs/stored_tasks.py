@@ -8,7 +8,7 @@ app = Scheduler()
 
 
 def text_of(number: int, size: int) -> str:
-    """Which nobody takes for that of another number."""
+    """Returns a text of about `size` characters that is unique to this number."""
     word = f"{number:08} "
     return word * (size // len(word))
 

@@ -1,4 +1,4 @@
-"""The tasks of a scenario's workers: each run writes down when it begins, when it ends and how."""
+"""The tasks of a scenario's workers. Each run records its start, its end and its outcome."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from quorate.drill.journal import note
 
 app = Scheduler()
 WORK_S = 0.005
-OVERTIME_S = 2.5  # longer than the limit that clients give such jobs
+OVERTIME_S = 2.5  # longer than the timeout that clients set for these jobs
 LINGER_S = 1.0
 LINGER_AGAIN_S = 4.0
 
@@ -36,12 +36,12 @@ async def work(payload: str | None, ctx: Context) -> str:
 
 @app.task()
 async def nothing(payload: str) -> None:
-    """Leaves no line, for rates at which the lines would be the load."""
+    """Records nothing, for rates at which recording would dominate the load."""
 
 
 @app.task()
 async def stumble(payload: str, ctx: Context) -> str:
-    """Fails at first."""
+    """Fails in its first attempt."""
     return await _run(ctx, WORK_S, fails=ctx.attempt == 1)
 
 
@@ -52,12 +52,12 @@ async def doomed(payload: str, ctx: Context) -> str:
 
 @app.task()
 async def overtime(payload: str, ctx: Context) -> str:
-    """Takes too long at first, so that the cluster ends the attempt."""
+    """Exceeds its timeout in the first attempt."""
     return await _run(ctx, OVERTIME_S if ctx.attempt == 1 else WORK_S)
 
 
 @app.task()
 async def linger(payload: str, ctx: Context) -> str:
-    """Long enough to be cancelled, or to lose its worker; then it takes longer, so that a late
-    result of the attempt before finds another one running."""
+    """Runs long enough to be cancelled or to lose its worker. Later attempts take longer, so that a
+    stale result arrives while another attempt is running."""
     return await _run(ctx, LINGER_S if ctx.attempt == 1 else LINGER_AGAIN_S)

@@ -1,1 +1,1 @@
-"""Restores to random moments are compared with what clients were told."""
+"""Restores clusters to random points in time, and checks them against clients' records."""

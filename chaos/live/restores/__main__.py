@@ -1,9 +1,9 @@
-"""Clusters are lost and restored to random moments, and compared with what clients were told.
+"""Destroys clusters, restores them to random points, and checks them against clients' records.
 
     python -m chaos.live.restores --minutes 60 --seed 7
 
-The seed chooses work, faults and moments; when exactly things happen is up to the machine. A round
-that finds something leaves its folder, with the backups and all logs.
+The seed determines the load, the faults and the restore points, but not the exact timing. A round
+that finds a violation keeps its folder, with the backups and all logs.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def main() -> int:
 
 
 def rounds(arguments: argparse.Namespace) -> int:
-    """One after the other until the minutes are over; the exit code."""
+    """Runs rounds until the time is up, and returns the exit code."""
     until_s, seed, failed = time.monotonic() + arguments.minutes * 60, arguments.seed, 0
     counts = Counter[str]()
     while seed == arguments.seed or time.monotonic() < until_s:

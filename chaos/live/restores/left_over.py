@@ -1,8 +1,8 @@
-"""One backup is restored twice, and a node of the first time is left over.
+"""Restores one backup twice, and checks that a node of the first restore cannot join the second.
 
-a, b   restored, started, given jobs, lost
-b, c   restored once more from the same backup, started, given other jobs
-a      started with the folder that it still has: it must not pass for one of them
+a, b   are restored and started, get jobs, and are lost
+b, c   are restored from the same backup and started, and get other jobs
+a      starts with its old folder, and must not be accepted as a member
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ CURE = "move its data folder away"
 
 
 async def left_over(case: Case, folder: Path, rng: Random) -> list[Fault]:
-    """What is wrong with how a cluster treats the node that is left over."""
+    """Runs the scenario and returns the violations."""
     cluster = LocalCluster(folder, flags=FLAGS, env=QUICK)
     a, b, c = rng.sample(cluster.nodes, 3)
     async with asker_of([]) as asker:
@@ -43,7 +43,7 @@ async def left_over(case: Case, folder: Path, rng: Random) -> list[Fault]:
 
 
 async def _begin(case: Case, asker: Asker, rng: Random, *nodes: NodeChild) -> None:
-    """A life of the cluster, on two of its three nodes."""
+    """Restores and starts two of the three nodes, and submits some jobs."""
     for node in nodes:
         outcome = restore(case, node.argv[2:])
         assert outcome.told is not None, outcome.reason
@@ -62,7 +62,7 @@ async def _submit(asker: Asker, rng: Random, key: str, *nodes: NodeChild) -> Ans
 
 
 async def _judge(cluster: LocalCluster, asker: Asker, node: NodeChild) -> list[Fault]:
-    """It ends by itself, and says what to do."""
+    """Checks that the stale node exits, and that its log tells the operator what to do."""
     is_ready = False
 
     async def decided() -> bool:

@@ -1,4 +1,4 @@
-"""The life of one cluster: it works and suffers while it is backed up, and is lost in the end."""
+"""Runs one cluster under load and faults while it is backed up, and then kills all its nodes."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ from quorate.errors import QuorateError
 # Small journals, so that snapshots are taken, sent and installed all the time.
 FLAGS = ["--snapshot-journal-mb", "1", "--worker-ttl-seconds", "3"]
 FLAGS += ["--worker-reconnect-grace-seconds", "1", "--backup-every-seconds", "3"]
-# Half of what a process costs may be compiling what was compiled before, where the environment
-# forbids to keep it, and reading certificates that nobody asks for.
+# Speeds up process starts, half of which can go into recompiling bytecode where the environment
+# forbids caching it, and into loading CA certificates that are not needed.
 QUICK = {"PYTHONDONTWRITEBYTECODE": "", "SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": os.devnull}
 READY_S = 60.0
 KEPT_S = 30.0
-BACKED_UP_S = 90.0  # a backup that failed is tried again after a minute
-GRAVE = (" CRITICAL ", "Traceback")  # a backup that has to wait is an error, but no finding
+BACKED_UP_S = 90.0  # a failed backup is retried after a minute
+GRAVE = (" CRITICAL ", "Traceback")  # ERROR is allowed: a delayed backup logs one
 FAULTS = load("processes")
-PROGRESS_JOBS = 40  # acknowledged before each fault
+PROGRESS_JOBS = 40  # jobs that must be acknowledged before each fault
 
 Begin = Callable[[Clients], Awaitable[None]]
 
 
 def cluster_in(folder: Path, rng: Random) -> LocalCluster:
-    """One that is backed up to a folder of all nodes or one of each, and perhaps to a store."""
+    """Builds a cluster with random backup settings: shared or per-node folders, maybe a store."""
     flags = [*FLAGS, "--backup-keep", str(rng.randint(1, 4))]
     flags += ["--backup-history"] if rng.random() < 0.5 else []
     if rng.random() < 0.5:
@@ -62,7 +62,7 @@ def cluster_in(folder: Path, rng: Random) -> LocalCluster:
 
 
 class LostCluster:
-    """Use once, on a cluster that runs and was made by `cluster_in`."""
+    """Use it once, on a running cluster from `cluster_in`."""
 
     def __init__(self, cluster: LocalCluster, name: str, seed: int) -> None:
         self._cluster = cluster
@@ -74,8 +74,8 @@ class LostCluster:
         self.record = Record(cluster.folder)
 
     async def live(self, seconds: float, begin: Begin | None = None) -> Record:
-        """Load, faults and backups for some seconds; then all nodes are killed at once. `begin` is
-        done before anything else."""
+        """Runs load, faults and backups for `seconds`, and then kills all nodes at once. `begin` is
+        called first."""
         cluster, record, stop = self._cluster, self.record, asyncio.Event()
         async with asker_of(node.url for node in cluster.nodes) as asker:
             clients = Clients(asker, self._seed, self._name)
@@ -125,8 +125,7 @@ class LostCluster:
         await self._cluster.ready(READY_S)
 
     async def _kept(self) -> None:
-        """There is a whole backup, and everything that was answered is in the kept log a moment
-        later."""
+        """Waits until a full backup exists and the archived log has every applied entry."""
 
         async def is_backed_up() -> bool:
             self._witness.look()
@@ -147,7 +146,7 @@ class LostCluster:
         await self._cluster.until(is_kept, f"the log to be kept up to entry {index}", KEPT_S)
 
     async def _operate(self, clients: Clients, stop: asyncio.Event) -> None:
-        """Somebody who takes backups by hand, and copies a backup folder while it is written to."""
+        """Takes manual backups, and copies backup folders while nodes write to them."""
         rng, folder = self._rng, self.record.taken
         folder.mkdir()
         while not stop.is_set():
@@ -162,7 +161,7 @@ class LostCluster:
             async with Client(url, retry_seconds=1.0) as client:
                 try:
                     manifest = await client.backups.save(path, history=rng.random() < 0.5)
-                except QuorateError as error:  # the node is down, or starts
+                except QuorateError as error:  # the node is down or starting
                     self.record.counts[f"backups refused: {error.code}"] += 1
                     continue
             if manifest["index"] < known:
@@ -172,7 +171,7 @@ class LostCluster:
 
 
 def _copy(backup_folder: Path, copy: Path) -> None:
-    """As `cp` does it: file after file, while nodes write and remove."""
+    """Copies file by file, as `cp` does, while nodes write and remove files."""
     copy.mkdir()
     for path in backup_folder.iterdir():
         with suppress(FileNotFoundError):

@@ -1,4 +1,4 @@
-"""To which moments a lost cluster is restored, and from what: chosen by the seed."""
+"""Chooses restore points, backups and log folders for a lost cluster, from the seed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NEAR_MS = 20
 
 
 def cases(record: Record, truth: Truth, folder: Path, rng: Random) -> Iterator[Case]:
-    """Without end. First every backup that is there, as it is and with all log behind it."""
+    """Yields cases endlessly. The first ones are each backup, alone and with the complete log."""
     everything = joined(record.witnesses, folder / "everything")
     backups = [*fulls(everything), *fulls(record.taken)]
     for backup in backups:
@@ -37,7 +37,7 @@ def cases(record: Record, truth: Truth, folder: Path, rng: Random) -> Iterator[C
 
 
 def aimed(backup: Path, log: Path, truth: Truth, record: Record, rng: Random) -> Case:
-    """Moments at which something was answered, or a file of the log begins, are worth more."""
+    """Chooses a restore target, preferring points near a submission or a log file's start."""
     indexes = sorted(truth.times_ms)
     edges = [int(path.name.split("-")[1]) for path in log.iterdir() if is_log(path)]
     index = rng.choice((rng.choice(indexes), rng.choice(edges) + rng.randint(-2, 2)))
@@ -54,7 +54,7 @@ def aimed(backup: Path, log: Path, truth: Truth, record: Record, rng: Random) ->
 
 
 def joined(folders: list[Path], into: Path) -> Path:
-    """The files of all nodes in one folder."""
+    """Links the files of all nodes into one folder."""
     into.mkdir(exist_ok=True)
     for folder in folders:
         for path in folder.iterdir():
@@ -64,7 +64,7 @@ def joined(folders: list[Path], into: Path) -> Path:
 
 
 def thinned(log: Path, into: Path, rng: Random) -> Path:
-    """A folder that lacks some files, or the end of one, as copies do that were made in a hurry."""
+    """Makes an incomplete copy of a log folder, with missing files and maybe a truncated one."""
     into.mkdir()
     share, logs = rng.choice((0.5, 0.9)), [path for path in log.iterdir() if is_log(path)]
     torn = rng.choice(sorted(logs))

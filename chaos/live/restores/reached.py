@@ -1,6 +1,5 @@
-"""How far a restore has to come, or why it has to be refused: by the whole log, and by what of it
-is in the folder that it is given.
-"""
+"""Computes which index a restore must reach, or why it must be refused, from the complete log and
+the part of it that the restore is given."""
 
 from __future__ import annotations
 
@@ -13,15 +12,15 @@ from chaos.live.restores.witness import Truth, fulls, reach
 
 @dataclass(frozen=True)
 class Expected:
-    """The last entry that is restored (0: none can be, for the reason `why`)."""
+    """`index` is the last entry to restore. It is 0 if the restore must be refused for `why`."""
 
     index: int
     why: str = ""
-    may_refuse: bool = False  # nobody who sees that folder alone can be sure
-    newest: int = 0  # what there is beyond; to come as far is right, too
+    may_refuse: bool = False  # the given folder alone cannot show that the target is reached
+    newest: int = 0  # the newest index in the folder; reaching it is also correct
 
     def fault(self, outcome: Outcome) -> str:
-        """What is wrong with an outcome, "" if nothing is."""
+        """Describes what is wrong with the outcome, or returns ""."""
         if outcome.is_crash:
             return f"crashed: {outcome.reason}"
         if outcome.told is None:
@@ -36,7 +35,7 @@ class Expected:
 
 
 def expected(case: Case, base: Base, truth: Truth) -> Expected:
-    """`truth` is of the cluster whose backup it is."""
+    """`truth` must belong to the cluster that took the backup."""
     if case.log is None:
         return Expected(base.index)
     if 0 < case.to_index < base.index or 0 < case.to_ms < base.now_ms:
@@ -51,7 +50,7 @@ def expected(case: Case, base: Base, truth: Truth) -> Expected:
     if case.to_index == reached:
         return Expected(reached)
     if not case.to_index and not case.to_ms:
-        # Elections have numbers, too: a backup may be of a later one and know no more.
+        # Elections use up indexes, so a backup may have a higher index but no newer data.
         if any(index <= newest for index in truth.after(reached)):
             return Expected(0, f"{newest} is there as well", newest=newest)
         return Expected(reached)
@@ -63,5 +62,5 @@ def expected(case: Case, base: Base, truth: Truth) -> Expected:
 
 
 def is_past(case: Case, truth: Truth, index: int) -> bool:
-    """Whether an entry comes after the one that is restored last."""
+    """Whether the entry comes after the restore target."""
     return 0 < case.to_index < index or 0 < case.to_ms < truth.times_ms.get(index, 0)

@@ -1,10 +1,10 @@
-"""What is left of a cluster that is gone: a folder that can be judged again and again.
+"""The folder that a lost cluster leaves behind, which can be checked repeatedly.
 
-backup folder*/<cluster id>/     backups and kept log, as the cluster left them
-witness/backup folder*/          all that ever was on those backup folders
-taken/full-....tar       backups that somebody asked for
+shelf*/<cluster id>/     backups and archived log, as the cluster left them
+witness/shelf*/          every file that was ever in those backup folders
+taken/full-....tar       manual backups
 taken/copy-*/            copies of a backup folder, made while nodes wrote to it
-told.json                what clients were told
+told.json                the clients' record
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ class Record:
     folder: Path
     told: Told = field(default_factory=Told)
     counts: Counter[str] = field(default_factory=Counter)
-    faults: list[Fault] = field(default_factory=list)  # that showed before any restore
+    faults: list[Fault] = field(default_factory=list)  # found before any restore
 
     @property
     def shelves(self) -> list[Path]:
-        """Those that hold anything."""
+        """The cluster's folders inside all backup folders and the store."""
         return sorted(path for path in self.folder.glob("shelf*/*") if path.is_dir())
 
     @property
@@ -51,7 +51,7 @@ class Record:
 
 
 def load(folder: Path) -> Record:
-    """ValueError or OSError if there is none."""
+    """Raises ValueError or OSError if the folder has no valid record."""
     told = msgspec.json.decode((folder / TOLD).read_bytes(), type=Told)
     told.runs = journal.read(folder / "runs")
     return Record(folder, told)

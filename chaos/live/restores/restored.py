@@ -1,4 +1,4 @@
-"""One restore as its command does it, and what is in the folder that it makes."""
+"""Runs one restore command, and reads the data folder that it creates."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ EVERYTHING = 1 << 62
 
 @dataclass(frozen=True)
 class Case:
-    """What is restored: a whole backup, with the kept log of a folder behind it, up to an entry, a
-    moment or as far as it goes."""
+    """One restore: a full backup, optionally followed by a folder's archived log up to an index, a
+    timestamp or the log's end."""
 
     backup: Path
     log: Path | None = None
     to_index: int = 0
     to_ms: int = 0
-    by_address: bool = False  # as one names a store
+    by_address: bool = False  # pass the log folder as a file:// URL, like a store
 
     @property
     def arguments(self) -> list[str]:
@@ -60,7 +60,7 @@ def moment(at_ms: int) -> str:
 
 @dataclass(frozen=True)
 class Outcome:
-    """`told` is what the command printed, None for a refusal, whose `reason` stands instead."""
+    """`told` is the command's JSON output, or None after a refusal, which `reason` explains."""
 
     told: dict[str, Any] | None
     reason: str = ""
@@ -68,12 +68,12 @@ class Outcome:
 
 
 def restore(case: Case, node_flags: Sequence[str]) -> Outcome:
-    """Runs the command in this process: dozens of moments need no dozens of interpreters."""
+    """Runs the command in this process, to avoid starting an interpreter for each restore."""
     out, err = io.StringIO(), io.StringIO()
     try:
         with redirect_stdout(out), redirect_stderr(err):
             code = main([*case.arguments, "--", *node_flags])
-    except Exception:  # a restore may refuse, never crash: that is a finding
+    except Exception:  # a restore may refuse, but a crash is a violation
         return Outcome(None, traceback.format_exc(), is_crash=True)
     if code:
         return Outcome(None, err.getvalue().strip())
@@ -81,7 +81,7 @@ def restore(case: Case, node_flags: Sequence[str]) -> Outcome:
 
 
 def read(data: Path) -> Seen:
-    """What a node would begin with. The folder is spent then."""
+    """Reads the state that a node would start with. Do not start a node on the folder later."""
     (file,) = (path for path in (data / "snapshots").iterdir() if path.is_file())
     with file.open("rb") as opened:
         state = snapshot.load(read_copy(opened)[3])
@@ -131,7 +131,7 @@ def _seen(state: State) -> Seen:
 
 
 def _value(data: bytes | None) -> Any:
-    """As the API shows it; to the machine any bytes are a payload."""
+    """Decodes JSON as the API does. The state machine also allows payloads that are not JSON."""
     try:
         return msgspec.json.decode(data) if data else None
     except msgspec.DecodeError:

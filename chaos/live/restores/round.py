@@ -1,4 +1,4 @@
-"""One round: a cluster lives and is lost; then it is restored, over and over, and compared."""
+"""One round: a cluster runs and is lost, and is then restored and checked many times."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from cluster.backup import open_bundle
 from cluster.backup.restore import load_state
 
 NODE = ["--listen", "127.0.0.1:7001", "--http", "127.0.0.1:8001"]
-LEFT_OVER = 0.3  # of all rounds restore the same moment twice
+LEFT_OVER = 0.3  # the share of rounds that also run left_over.py
 ADVICE = re.compile(r"restore to index (\d+)")
-FAULTS_SHOWN = 5  # of each rule
-TRIED_FOR_ONE = 5  # moments, for one that can be restored
+FAULTS_SHOWN = 5  # per rule
+TRIED_FOR_ONE = 5  # the most cases to try per successful restore
 
 
 def figures(counts: Counter[str]) -> str:
@@ -55,13 +55,13 @@ class Verdict:
 
 
 class Court:
-    """Judges restores of one cluster that is gone. `before` are the lives that it came from."""
+    """Checks restores of one lost cluster. `before` are its earlier incarnations."""
 
     def __init__(self, record: Record, verdict: Verdict, before: list[Life]) -> None:
         self.record = record
         self._before = before
         self._bases: dict[Path, Base] = {}
-        self._seen: dict[int, Seen] = {}  # by the entry that was restored last
+        self._seen: dict[int, Seen] = {}  # by the last restored index
         self.truth: Truth = truth([*record.witnesses, record.taken])
         self.verdict = verdict
         verdict.counts += record.counts
@@ -77,7 +77,7 @@ class Court:
         return self._bases[backup]
 
     def judge(self, case: Case) -> None:
-        """Restores it into a new folder, which is gone then."""
+        """Restores the case into a temporary folder and checks the result."""
         data, counts = self.record.folder / "restored", self.verdict.counts
         base = self.base(case.backup)
         wanted = expected(case, base, self.truth)
@@ -86,7 +86,7 @@ class Court:
         fault = wanted.fault(outcome) or self._misled(case, outcome)
         if outcome.told is None and data.exists():
             fault = f"a refusal left a folder: {outcome.reason}"
-        if fault or outcome.told is None:  # what else is wrong then follows from that
+        if fault or outcome.told is None:  # further violations would be consequences
             self.blame(case, [Fault("reached", fault)] if fault else [])
             forget(data)
             return
@@ -97,7 +97,7 @@ class Court:
         self.blame(case, list(alike(self._seen.setdefault(index, seen), seen)))
 
     def _misled(self, case: Case, outcome: Outcome) -> str:
-        """A refusal that names an entry to restore to instead must be right about that."""
+        """If a refusal suggests another index, checks that a restore to that index succeeds."""
         advice = ADVICE.search(outcome.reason) if outcome.told is None else None
         if advice is None:
             return ""
@@ -118,7 +118,7 @@ class Court:
 
 
 class Round:
-    """Two lives: what is restored from the first is started, works, and is lost and restored."""
+    """Two incarnations: the second is restored from the first, runs, and is lost and restored."""
 
     def __init__(self, folder: Path, seed: int, moments: int) -> None:
         self._folder = folder
@@ -136,8 +136,8 @@ class Round:
         return self.verdict
 
     def judge(self, court: Court) -> None:
-        """Restores to so many moments, without starting a node. Others, on the way, are rightly
-        refused."""
+        """Checks restores, without starting nodes, until `moments` of them have succeeded. Refusals
+        are checked but not counted."""
         tried_max, counts = TRIED_FOR_ONE * self._moments, self.verdict.counts
         wanted = counts["restores"] + self._moments
         with TemporaryDirectory(dir=court.record.folder) as scratch:
@@ -148,7 +148,7 @@ class Round:
                     break
 
     async def _begin_again(self, court: Court, seconds: float) -> None:
-        """From a moment that can be reached, with the log of all nodes."""
+        """Starts the second incarnation from a reachable point, using the logs of all nodes."""
         everything = joined(court.record.witnesses, court.record.folder / "everything")
         while True:
             backup = self._rng.choice(fulls(everything))
@@ -179,17 +179,17 @@ class Round:
 
 
 async def run(folder: Path, seed: int, seconds: float, moments: int) -> Verdict:
-    """A whole round in `folder`."""
+    """Runs a whole round in `folder`."""
     one = Round(folder, seed, moments)
     try:
         return await one.run(seconds)
-    except (TimeoutError, RuntimeError) as error:  # a node that ended, or jobs that nobody takes
+    except (TimeoutError, RuntimeError) as error:  # a node exited, or jobs were not accepted
         one.verdict.faults.append(Fault("recovery", repr(error)))
         return one.verdict
 
 
 def again(folder: Path, seed: int, moments: int) -> Verdict:
-    """The first life that a round left behind is judged once more."""
+    """Checks the first incarnation again, from the folder that a round left behind."""
     one = Round(folder, seed, moments)
     one.judge(Court(load(folder / "first"), one.verdict, []))
     return one.verdict

@@ -1,4 +1,4 @@
-"""What must hold in a restored cluster beside the promises that every cluster keeps."""
+"""The rules for a restored cluster, in addition to those in judge/promises.py."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ LOST = SeenJob("", "", 0)
 
 @dataclass(frozen=True)
 class Base:
-    """The whole backup that a restore began with. Without history it need not know what had ended
-    by then."""
+    """The full backup that a restore started from. Without history, it may lack jobs that had
+    already ended."""
 
     index: int = 0
     now_ms: int = 0
@@ -49,7 +49,7 @@ class Scene(promises.Scene):
 
 
 def later(scene: Scene) -> Iterator[Fault]:
-    """Nothing has completed that did so after the moment."""
+    """No job is completed whose run ended after the restore point."""
     last = scene.lives[-1]
     for job_id, job in scene.seen.jobs.items():
         for run in last.runs.get(job_id, ()) if job.status == "completed" else ():
@@ -59,7 +59,7 @@ def later(scene: Scene) -> Iterator[Fault]:
 
 
 def retried(scene: Scene) -> Iterator[Fault]:
-    """Nothing runs, no attempt is given out a second time, and who may try again is not dead."""
+    """No job is running, no attempt number is reused, and no job with retries left has failed."""
     if scene.seen.workers:
         yield Fault("retried", f"{scene.seen.workers} workers of the old cluster are there")
     for job_id, job in scene.seen.jobs.items():
@@ -84,8 +84,8 @@ def _may_fail(job: SeenJob) -> bool:
 
 
 def apart(one: Told, other: Told) -> Iterator[Fault]:
-    """What two lives of a cluster gave a number to is told apart by it: a worker of the lost one
-    may still come with its result, and a client with the version that it saw."""
+    """Two incarnations never reuse an attempt number or a schedule version, because a worker or
+    client of the lost one may still present it."""
     both = {(run.job_id, run.attempt) for run in one.runs}
     for job_id, attempt in sorted(both & {(run.job_id, run.attempt) for run in other.runs}):
         yield Fault("apart", f"attempt {attempt} of job {job_id} ran in both lives")
@@ -93,7 +93,7 @@ def apart(one: Told, other: Told) -> Iterator[Fault]:
         known = {each.version: each.content for each in one.schedules[name] if each.content}
         for each in other.schedules[name]:
             before = known.get(each.version) if each.content else None
-            if before is not None and before[0] != each.content[0]:  # pauses make no version
+            if before is not None and before[0] != each.content[0]:  # a pause keeps the version
                 text = f"version {each.version} of {name} is {each.content}, and {before}"
                 yield Fault("apart", text)
 
@@ -102,12 +102,12 @@ RULES: tuple[Callable[[Scene], Iterator[Fault]], ...] = (*promises.PROMISES, lat
 
 
 def judge(scene: Scene) -> list[Fault]:
-    """Everything that breaks a promise."""
+    """Returns the violations of all rules."""
     return [fault for rule in RULES for fault in rule(scene)]
 
 
 def alike(one: Seen, other: Seen) -> Iterator[Fault]:
-    """Two restores to one entry, from whatever backups, differ in nothing but old history."""
+    """Two restores to the same index differ only in old history, whichever backups they use."""
     for job_id in sorted(one.jobs.keys() | other.jobs.keys()):
         first, second = one.jobs.get(job_id), other.jobs.get(job_id)
         is_past = (first or second or LOST).status in ENDED

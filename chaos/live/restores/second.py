@@ -1,4 +1,4 @@
-"""Restored nodes that are started: asked what they know, worked with, backed up and lost again."""
+"""Restores a whole cluster, and checks how it treats clients of the lost incarnation."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from chaos.live.judge.promises import Life
 from chaos.live.processes import LocalCluster
 from chaos.live.restores.restored import Case, restore
 
-REPEATED = 15  # requests that were answered in the life before
+REPEATED = 15  # how many requests of the previous incarnation are repeated
 
 
 def restore_all(case: Case, cluster: LocalCluster) -> tuple[int, list[Fault]]:
-    """The folders of all nodes; the entry that they were restored to (0 if they refused)."""
-    outcomes = [restore(case, node.argv[2:]) for node in cluster.nodes]  # behind the program
+    """Restores all nodes' folders. Returns the restored index (0 if refused) and violations."""
+    outcomes = [restore(case, node.argv[2:]) for node in cluster.nodes]  # the node's flags
     if any(outcome.told is None for outcome in outcomes):
         return 0, [Fault("reached", f"refused: {outcome.reason}; {case}") for outcome in outcomes]
     told = [outcome.told or {} for outcome in outcomes]
@@ -29,13 +29,13 @@ def restore_all(case: Case, cluster: LocalCluster) -> tuple[int, list[Fault]]:
 
 
 async def come_back(clients: Clients, before: Life, rng: Random) -> list[Fault]:
-    """Clients of the lost cluster go on as if nothing had happened."""
+    """Lets clients of the lost cluster continue as if nothing had happened."""
     return [*await _repeat(clients, before, rng), *await _change(clients, before, rng)]
 
 
 async def _repeat(clients: Clients, before: Life, rng: Random) -> list[Fault]:
-    """They ask once more for their jobs. What was in the backup is known under its ids; what was
-    not is new, and no number that anybody was told becomes another job's."""
+    """Repeats submissions. Restored jobs must keep their ids. The others must become new jobs, with
+    ids that were never issued before."""
     answered = [one for one in before.told.submissions if one.ids]
     highest, faults = max(map(int, before.told.ids), default=0), []
     for one in rng.sample(answered, min(REPEATED, len(answered))):
@@ -54,8 +54,8 @@ async def _repeat(clients: Clients, before: Life, rng: Random) -> list[Fault]:
 
 
 async def _change(clients: Clients, before: Life, rng: Random) -> list[Fault]:
-    """They change the schedules that they know, as of the version that they saw last. Where that
-    is lost with the moment, this cluster must not take its own for it."""
+    """Changes each schedule on condition of the last version that a client saw. If the restore lost
+    that version, the cluster must refuse the change."""
     faults = []
     for name, story in list(before.told.schedules.items())[:REPEATED]:
         last = story[-1] if story else None
@@ -68,6 +68,6 @@ async def _change(clients: Clients, before: Life, rng: Random) -> list[Fault]:
 
 
 def _is_lost(story: list[Version], before: Life) -> bool:
-    """Whether the last version had another payload than the one of the moment."""
+    """Whether the last version's payload differs from the payload at the restore point."""
     kept = [version for version in story if not before.cut.lacks(version.window)]
     return not kept or kept[-1].content[0] != story[-1].content[0]

@@ -1,7 +1,7 @@
-"""Everything that a cluster ever kept, beside its backup folders: what is pruned there stays here.
+"""Keeps every backup and archived log file that a cluster wrote, even after it is pruned.
 
-Files are linked, not copied: whoever goes on writing writes here, too. Read by a reader of its own,
-so that a fault in the product's is no excuse for what it does not find.
+The files are hard links, so later appends show up here too. This module has its own log reader, so
+that a bug in the product's reader cannot hide missing entries.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 
 LOOK_S = 0.1
-LOG = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")  # with its last in a store
+LOG = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")  # in a store, the last index too
 FULL = re.compile(r"full-(\d{20})-(\d{14})\.tar")
 MAGIC = b"QRTKEPT1"
 HEAD = struct.Struct("<QIII")  # index, digest after it, length, checksum
 
 
 class Witness:
-    """Links what appears in the backup folders below `places`, one folder for each of them."""
+    """Links each file that appears in the backup folders `places` into one folder per place."""
 
     def __init__(self, places: Iterable[Path], folder: Path) -> None:
         self._places = {place: folder / place.name for place in places}
@@ -40,7 +40,7 @@ class Witness:
     def look(self) -> None:
         for place, own in self._places.items():
             for path in [*place.glob("*/log-*.kept"), *place.glob("*/full-*.tar")]:
-                # Somebody else may have pruned it in this moment.
+                # A node may have pruned the file just now.
                 with suppress(FileNotFoundError, FileExistsError):
                     os.link(path, own / path.name)
 
@@ -52,7 +52,7 @@ class Witness:
 
 
 def entries(path: Path) -> Iterator[tuple[int, int, bytes]]:
-    """(index, digest after it, entry) of what is whole in a file of kept log."""
+    """Yields (index, digest after it, entry) for each intact record of an archived log file."""
     data, at = path.read_bytes(), len(MAGIC)
     while data.startswith(MAGIC) and at + HEAD.size <= len(data):
         index, digest, length, checksum = HEAD.unpack_from(data, at)
@@ -60,44 +60,44 @@ def entries(path: Path) -> Iterator[tuple[int, int, bytes]]:
         at += HEAD.size + length
         if checksum != zlib.crc32(entry, zlib.crc32(struct.pack("<QI", index, digest))):
             return
-        if index:  # what has none says how far the file was durable
+        if index:  # a record without an index marks how far the file was durable
             yield index, digest, entry
 
 
 def reach(folder: Path) -> set[int]:
-    """All entries in a folder of kept log. A restore reads copies as well, and what was being
-    brought to a store: each entry in them stands for itself."""
+    """Returns all indexes in a folder of archived log. Copies and partial uploads count, because a
+    restore reads them too, and each entry is valid by itself."""
     files = [path for path in folder.iterdir() if LOG.match(path.name)]
     return {index for path in files for index, _, _ in entries(path)}
 
 
 def full_name(index: int, created_ms: int) -> str:
-    """What a whole backup is called on a backup folder."""
+    """Returns the file name of a full backup."""
     return f"full-{index:020d}-{created_ms:014d}.tar"
 
 
 def fulls(folder: Path) -> list[Path]:
-    """The whole backups in a folder, oldest first."""
+    """Returns the full backups in a folder, oldest first."""
     return sorted(path for path in folder.iterdir() if FULL.fullmatch(path.name))
 
 
 @dataclass
 class Truth:
-    """The cluster's log as its machine booked it: the replicated time after each entry. Where
-    `broken` has an entry, nobody kept all that came between it and the one before."""
+    """The replayed log of a cluster: the replicated time after each entry. An index in `broken`
+    follows a gap, that is, entries that no node archived."""
 
     times_ms: dict[int, int] = field(default_factory=dict)
     broken: set[int] = field(default_factory=set)
-    conflicts: list[str] = field(default_factory=list)  # two nodes that kept different things
+    conflicts: list[str] = field(default_factory=list)  # entries on which two nodes disagree
 
     def after(self, index: int) -> list[int]:
-        """All entries behind `index`, those that are `broken`, too."""
+        """Returns all indexes after `index`, including those in `broken`."""
         return sorted(each for each in {*self.times_ms, *self.broken} if each > index)
 
 
 def truth(folders: Iterable[Path]) -> Truth:
-    """What all nodes kept, booked once more from the oldest whole backup on. Where an entry does
-    not follow from the one before, the next whole backup goes on."""
+    """Replays the archived logs of all nodes from the oldest full backup on. After a digest
+    mismatch, the replay continues from the next full backup."""
     told = Truth()
     log: dict[int, tuple[int, bytes]] = {}
     backups: list[Path] = []

@@ -1,1 +1,1 @@
-"""A long time under load and faults: what a node takes of its machine must stop growing."""
+"""Soak test: under prolonged load and faults, a node's resource usage must stop growing."""

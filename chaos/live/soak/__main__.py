@@ -1,10 +1,10 @@
-"""A cluster under a steady load, a fault every half minute, and what its nodes take of the machine.
+"""Runs a cluster under steady load with a fault every 30 seconds, and samples resource usage.
 
     python -m chaos.live.soak --minutes 60 --rate 300
     python -m chaos.live.soak --minutes 60 --rate 25000 --batch 500 --counted
-    python -m chaos.live.soak --judge soak.csv --plot soak.svg      # once more what was written
+    python -m chaos.live.soak --judge soak.csv --plot soak.svg      # recheck saved samples
 
-Fails if anything grows after the warm-up (verdict.py has the rule), or a job was lost or doubled.
+It fails if anything grows after the warm-up (see verdict.py), or if a job is lost or duplicated.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def main() -> int:
     parser.add_argument("--plot", type=Path, help="an SVG")
     parser.add_argument("--judge", type=Path, metavar="CSV", help="of a soak that is over")
     arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no process is left behind
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up child processes
     faults: list[str] = []
     if arguments.judge is None:
         folder = Path(tempfile.mkdtemp(prefix="quorate-soak-"))

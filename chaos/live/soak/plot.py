@@ -1,4 +1,4 @@
-"""The columns of a soak over time, one small diagram each, one line a node."""
+"""Plots a soak's samples over time, with one small chart per column and one line per node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ POINTS_MAX = 300
 
 
 def plot(samples: Sequence[Sample]) -> str:
-    """SVG. A node's line is broken where its process ended."""
+    """Returns an SVG. A node's line has a break at each restart."""
     rows = -(-len(SHOWN) // COLUMNS)
     width, height = WIDTH * COLUMNS, HEIGHT * rows + 20
     parts = [

@@ -1,4 +1,4 @@
-"""Runs the cluster, the load and the faults of a soak, and writes down samples meanwhile."""
+"""Runs the cluster, the load and the faults of a soak, and records samples."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from chaos.live.scenario import ClusterPart
 from chaos.live.soak.sample import take, write_head, write_row
 from quorate.drill import journal
 
-# Keys are forgotten, and snapshots taken, often enough for both to be steady after a minute.
+# Keys expire and snapshots are taken often enough for both to be steady after a minute.
 FLAGS = ["--idempotency-ttl-seconds", "60"]
-SLOW_FLAGS = ["--snapshot-journal-mb", "1"]  # some hundred jobs a second write little
+SLOW_FLAGS = ["--snapshot-journal-mb", "1"]  # for low rates, which write little
 COUNTED_SLOTS = 1_000
-BATCHES_WAITING = 20  # fewer, and all is well
-BATCHES_AHEAD = 10  # more, and clients are held back
+BATCHES_WAITING = 20  # a smaller backlog counts as healthy
+BATCHES_AHEAD = 10  # a larger backlog pauses the clients
 WATCH_S = 0.1
-ONE_LIFE = "n1"  # is never killed, so that one process is watched all the time
+ONE_LIFE = "n1"  # never killed, so that one process is sampled for the whole run
 
 
 async def another(field: Field) -> list[NodeChild]:
@@ -48,7 +48,7 @@ ILLS = {
 
 
 async def soak(arguments: argparse.Namespace, folder: Path) -> list[str]:
-    """What was wrong beside growth; samples are in the CSV file."""
+    """Writes samples to the CSV file, and returns the violations other than growth."""
     slots = COUNTED_SLOTS if arguments.counted else SLOTS
     part = ClusterPart(slots=slots, protocols=("stream",))
     flags = FLAGS + ([] if arguments.counted else SLOW_FLAGS)
@@ -78,7 +78,7 @@ async def soak(arguments: argparse.Namespace, folder: Path) -> list[str]:
 
 
 async def _hold_back(cluster: LocalCluster, load: Load, ahead_jobs: int) -> None:
-    """A busy machine lowers the rate; it does not fill the queue."""
+    """Pauses the clients while the backlog is large, so a busy machine only lowers the rate."""
     while True:
         with suppress(TimeoutError):
             waiting_jobs = (await cluster.jobs())["pending"]
@@ -101,7 +101,7 @@ async def _sample(cluster: LocalCluster, csv: Path, every_s: float) -> None:
 async def _strike(
     field: Field, load: Load, arguments: argparse.Namespace, sampling: asyncio.Task[None]
 ) -> Counter[str]:
-    """Until the minutes are over. All kinds in turn, in an order that is drawn for each round."""
+    """Injects all kinds of faults in shuffled rounds until the time is up."""
     strikes: Counter[str] = Counter()
     waiting_jobs = max(WAITING_JOBS, BATCHES_WAITING * arguments.batch)
     until_s = time.monotonic() + arguments.minutes * 60

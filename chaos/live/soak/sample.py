@@ -1,4 +1,4 @@
-"""What one node takes at one moment: memory, descriptors, threads, disk, and what waits in it."""
+"""Samples one node's memory, file descriptors, threads, disk usage and queue lengths."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from msgspec import Struct, structs
 from chaos.live.processes import LocalCluster, NodeChild
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-# Column -> sample of /metrics: the mailboxes, and what explains the other columns.
+# Maps columns to names in /metrics: queue lengths, and values that explain the other columns.
 METRICS = {
     "proposals_queued": "quorate_proposals_queued",
     "proposals_waiting": "quorate_raft_proposals_waiting",
@@ -28,7 +28,7 @@ METRICS = {
 
 
 class Sample(Struct):
-    """`s`: since the beginning. `pid` tells one life of a node from the next."""
+    """`s` is the time since the soak began. `pid` distinguishes a node's incarnations."""
 
     s: float
     node: str
@@ -78,7 +78,7 @@ async def take(cluster: LocalCluster, node: NodeChild, s: float) -> Sample | Non
 
 
 def size_of(paths: Iterable[Path]) -> int:
-    """Files may vanish while they are looked at."""
+    """Sums the sizes of the files, ignoring those that vanish meanwhile."""
     total = 0
     for path in paths:
         with suppress(FileNotFoundError):

@@ -1,10 +1,9 @@
-"""Flat, or growing: the rule by which a soak is judged.
+"""Decides whether the resource usage in a soak is flat or growing.
 
-Looked at is the last two thirds of the longest life of each node that lived for at least half of
-the time; what comes before is warm-up, and a life that is shorter is little else. The
-growth is the median of the slopes between all pairs of samples (Theil and Sen), which neither a
-spike nor a moment of quiet moves. A column is flat if that growth is below `SHARE` of its median an
-hour, or below its floor, an amount that does not matter.
+The check uses each node's longest incarnation, if that lasted at least half of the soak, and drops
+its first third as warm-up. Growth is the median slope over all pairs of samples (Theil-Sen), which
+spikes and quiet moments do not affect. A column is flat if its growth per hour is below `SHARE` of
+its median, or below its entry in `FLOORS`.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from msgspec import Struct
 
 from chaos.live.soak.sample import Sample
 
-SHARE = 0.10  # of the median, an hour
-POINTS_MAX = 240  # of a series; more are thinned
-SAMPLES_MIN = 12  # of a life that is judged
+SHARE = 0.10  # of the median, per hour
+POINTS_MAX = 240  # per series; longer series are downsampled
+SAMPLES_MIN = 12  # shorter incarnations are not checked
 LIFE_SHARE = 0.5  # of the whole time
 MIB = 1 << 20
-# Column -> growth an hour that does not matter.
+# The growth per hour that is negligible, by column.
 FLOORS: dict[str, float] = {
     "rss_bytes": 8 * MIB,
     "fds": 8,
@@ -41,7 +40,7 @@ PEAKS = ("rss_bytes", "fds", "threads", "journal_bytes", "history_buffered", "pe
 
 
 class Growth(Struct):
-    """One column of one life. `level` is the median of what was looked at."""
+    """The growth of one column in one incarnation. `level` is the median after the warm-up."""
 
     node: str
     column: str
@@ -60,7 +59,7 @@ class Growth(Struct):
 
 
 def judge(samples: Sequence[Sample]) -> list[Growth]:
-    """Of every node; nothing of one that never lived for long."""
+    """Returns the growth of each column for every node that ran long enough."""
     growths = []
     moments_s = [each.s for each in samples] or [0.0]
     whole_s = max(moments_s) - min(moments_s)
@@ -77,7 +76,7 @@ def judge(samples: Sequence[Sample]) -> list[Growth]:
 
 
 def peaks(samples: Sequence[Sample]) -> str:
-    """The most that any life of any node had, also one that is not judged."""
+    """Describes the peak values over all incarnations, including those too short to check."""
     most = {column: max(getattr(each, column) for each in samples) for column in PEAKS}
     lives = len({(each.node, each.pid) for each in samples})
     told = ", ".join(f"{column} {_amount(column, value)}" for column, value in most.items())
@@ -96,7 +95,7 @@ def longest_lives(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
 
 
 def slope(values: Sequence[tuple[float, float]]) -> float:
-    """A second; the median over all pairs."""
+    """Returns the growth per second, as the median slope over all pairs of samples."""
     thinned = values[:: -(-len(values) // POINTS_MAX)]
     return median((b - a) / (t - s) for (s, a), (t, b) in combinations(thinned, 2))
 
