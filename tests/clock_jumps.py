@@ -1,7 +1,7 @@
-"""What a test says while the machine's clock jumps is no verdict: such a test is run once more.
+"""A pytest plugin that reruns a test once if it failed while the machine's clock jumped.
 
-Virtual machines are halted and put right, by seconds. Nodes refuse such a jump and log an error, as
-they should, and whoever compares moments of before with those of after finds nonsense.
+A virtual machine may be paused and then have its clock corrected by seconds. Nodes rightly refuse
+such a jump and log an error, and timestamps from before and after it cannot be compared.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ import time
 import pytest
 from _pytest.runner import runtestprotocol
 
-JUMP_S = 0.25  # more than a time server's gentle way puts right within one test
+JUMP_S = 0.25  # more than NTP slewing corrects within one test
 
 
 def offset_s() -> float:
-    """Of the wall clock from the one that never jumps."""
+    """Returns the offset of the wall clock from the monotonic clock."""
     return time.time() - time.monotonic()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool:
-    """As pytest's own, but for a test that fails while the clock jumps."""
+    """Runs a test as pytest does, but repeats it if it failed while the clock jumped."""
     hook = item.ihook
     hook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     before_s = offset_s()

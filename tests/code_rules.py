@@ -25,7 +25,7 @@ def python_files() -> list[Path]:
 
 @cache
 def parsed(source: str) -> ast.Module:
-    """Several rules look at each file."""
+    """Parses `source`. The result is cached, because several rules check each file."""
     return ast.parse(source)
 
 
@@ -44,7 +44,7 @@ def under(name: str, *packages: str) -> bool:
 
 
 def purity_faults(module: str, source: str) -> list[str]:
-    """Calls whose answer differs between runs or machines, in modules that must not have any."""
+    """Finds calls of `hash()` and of clocks in modules that must be deterministic."""
     faults = []
     for node in nodes(source):
         if not isinstance(node, ast.Call):
@@ -63,7 +63,7 @@ def purity_faults(module: str, source: str) -> list[str]:
 
 
 def float_faults(module: str, source: str) -> list[str]:
-    """Float constants and true division: rounding must not decide what is in the state."""
+    """Finds float constants and true division, because rounding must not affect the state."""
     return [
         f"{module}:{node.lineno} computes with floats"
         for node in nodes(source)
@@ -73,7 +73,7 @@ def float_faults(module: str, source: str) -> list[str]:
 
 
 def set_walk_faults(module: str, source: str) -> list[str]:
-    """Loops over a set that is written in place: its order differs between processes."""
+    """Finds loops over a set literal or `set()` call, whose order differs between processes."""
     iterables = [
         node.iter for node in nodes(source) if isinstance(node, ast.For | ast.comprehension)
     ]
@@ -90,7 +90,7 @@ def set_walk_faults(module: str, source: str) -> list[str]:
 
 
 def code_faults(module: str, source: str) -> list[str]:
-    """Calls that run text as code: nothing that came from outside may ever get near one."""
+    """Finds calls that run text as code, which external input must never be able to reach."""
     return [
         f"{module}:{node.lineno} calls {node.func.id}()"
         for node in nodes(source)

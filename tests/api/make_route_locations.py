@@ -1,8 +1,8 @@
-"""Writes `cluster/api/route_locations.txt`, by which a node finds the handler of a request without
-loading all others.
+"""Writes `cluster/api/route_locations.txt`, which lets a node import only the handlers it needs.
 
-PYTHONPATH=. python tests/api/make_route_locations.py        # after a change of a path or of its
-module
+Run it after you change a route's path or move its handler to another module:
+
+    PYTHONPATH=. python tests/api/make_route_locations.py
 """
 
 from pathlib import Path
@@ -14,7 +14,7 @@ TARGET = Path(api.__file__).with_name("route_locations.txt")
 
 
 def text() -> str:
-    """A line for each row."""
+    """Returns the file's content, with one line for each route."""
     lines = []
     for row in TABLE:
         head = "HEAD," if row.method == "GET" and not row.upgrade else ""

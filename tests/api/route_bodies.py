@@ -8,8 +8,9 @@ NEVER = {"name": "t", "every_seconds": 86_400 * 365, "payload": "a"}
 DAYS = {"days": ["2027-01-01"]}
 MEMBER = "127.0.0.1:7009"
 
-# The smallest body that gets past the decoder; rows that are not here need none. A new route that
-# fails here is either in want of one, or answers by itself what only the leader may answer.
+# The smallest body that passes the decoder. Routes that are not listed need no body. If a test
+# fails for a new route, either the route needs a body here, or a follower answers a request that
+# only the leader may answer.
 BODIES: dict[str, Any] = {
     "POST /v1/jobs": {"name": "t", "unique_key": "u"},
     "POST /v1/jobs/batch": [],

@@ -1,4 +1,4 @@
-"""A cluster that tenants share."""
+"""A test fixture for calling the API as different tenants."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Headers = dict[str, str]
 
 
 class Tenants:
-    """An admin of the cluster, and one of each of two tenants."""
+    """Calls the API with a named key. `open` creates the admin keys `cluster`, `red` and `blue`."""
 
     def __init__(self, api: Api) -> None:
         self.api = api

@@ -1,4 +1,4 @@
-"""What jobs call is down: they are held back, and one at a time tries."""
+"""Tests that an open circuit breaker holds jobs back instead of letting them fail."""
 
 from __future__ import annotations
 

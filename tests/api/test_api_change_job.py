@@ -1,4 +1,4 @@
-"""A job is changed before it runs."""
+"""Tests changing a pending job with PATCH /v1/jobs/{id}."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ async def test_a_pending_job_is_changed(api: Api) -> None:
     assert changed.status == 200
     got = {name: changed.json[name] for name in changes}
     assert got == changes
-    api.node.wall.advance(300)  # it comes back in a moment
+    api.node.wall.advance(300)  # a changed job becomes ready after a short delay
     await api.node.registry.complete(worker.id, [int(running)], [1], None, None)
     api.node.registry.grant(worker.id, 1)
     (next_,) = await worker.take()
@@ -26,7 +26,7 @@ async def test_a_pending_job_is_changed(api: Api) -> None:
     assert (await api.get(f"/v1/jobs/{last}"))["status"] == "pending"
 
 
-async def test_who_read_an_older_one_changes_nothing(api: Api) -> None:
+async def test_a_change_with_a_stale_etag_is_refused(api: Api) -> None:
     job = await api.submit(delay_seconds=60)
     read = await api("GET", f"/v1/jobs/{job}")
     tag = read.headers["ETag"]
@@ -56,7 +56,7 @@ async def test_what_makes_no_sense_is_refused(api: Api, body: object) -> None:
     assert (refused.status, refused.code) == (422, "validation")
 
 
-async def test_what_is_not_said_of_keys_and_wants_stays(api: Api) -> None:
+async def test_omitted_keys_and_placement_fields_are_kept(api: Api) -> None:
     said = {
         "keys": {"a": "1", "b": "2"},
         "costs": {"a": 5},

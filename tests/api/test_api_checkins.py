@@ -1,4 +1,4 @@
-"""Work that runs elsewhere tells of itself, and is missed when it does not."""
+"""Tests check-ins: external work reports to the cluster, and is late when it does not."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HOURLY = {"schedule": "30 * * * *", "grace_seconds": 600, "longest_seconds": 120
 
 
 async def seen(api: Api) -> tuple[str, str]:
-    """Its state, and the minute in which it is expected next."""
+    """Returns the check-in's state and the time (HH:MM) at which it is expected next."""
     view = await api.get("/v1/checkins/backup")
     return view["state"], view["expected_at"][11:16]
 
@@ -28,7 +28,7 @@ async def made(api: Api, **fields: Any) -> str:
     return str(answer.json["path"])
 
 
-async def test_it_is_late_until_it_tells(api: Api) -> None:
+async def test_a_checkin_is_late_until_it_reports(api: Api) -> None:
     path = await made(api)  # at 11:06:40
     assert await seen(api) == ("new", "11:30")
     api.node.wall.advance(HOUR_MS // 2)
@@ -39,8 +39,8 @@ async def test_it_is_late_until_it_tells(api: Api) -> None:
     assert await seen(api) == ("ok", "12:30")
 
 
-async def test_what_nobody_could_hear_is_not_missed(api: Api) -> None:
-    """The cluster was down when it was expected, and for longer than it tries to tell."""
+async def test_a_checkin_due_during_an_outage_is_deferred(api: Api) -> None:
+    """The cluster was down when the report was due, and for longer than the reporter retries."""
     path, node = await made(api), api.node
     node.wall.advance(HOUR_MS * 2)  # it is 13:06:40, and no timer has fired
     await api("PUT", "/v1/checkins/other", HOURLY)
@@ -48,7 +48,7 @@ async def test_what_nobody_could_hear_is_not_missed(api: Api) -> None:
     await defer_unreported_checkins(node.raft, node.proposer, node.clock)
     assert await seen(api) == ("new", "13:30")
     node.wall.advance(HOUR_MS // 2)
-    await api("PUT", "/v1/checkins/other", HOURLY)  # 7 minutes late, so that it may still tell
+    await api("PUT", "/v1/checkins/other", HOURLY)  # 7 minutes late: the report may still come
     node.wall.advance(HOUR_MS // 12)
     assert await seen(api) == ("late", "13:30")
     await api("GET", path)
@@ -84,8 +84,8 @@ def test_a_clock_that_is_set_back_makes_none_late() -> None:
     assert [(row.heard_ms, row.due_ms) for row in table.rows()] == [(900, 1_500), (1_000, 1_600)]
 
 
-async def test_clocks_may_differ(api: Api) -> None:
-    """What comes at 11:29:50 was expected at 11:30."""
+async def test_a_slightly_early_report_counts(api: Api) -> None:
+    """Clocks differ, so a report at 11:29:50 counts for 11:30."""
     path = await made(api)
     api.node.wall.advance(1_390_000)
     await api("GET", path)
@@ -124,14 +124,14 @@ async def test_an_interval_counts_from_the_last_time(api: Api) -> None:
     assert await seen(api) == ("ok", "14:06")
 
 
-async def test_a_change_keeps_address_and_past(api: Api) -> None:
+async def test_a_change_keeps_the_url_and_the_state(api: Api) -> None:
     path = await made(api)
     await api("GET", f"{path}/fail")
     assert await made(api, schedule="0 4 * * *", timezone="Europe/Berlin") == path
     assert await seen(api) == ("failed", "03:00")
 
 
-async def test_a_loop_does_not_fill_the_log(api: Api) -> None:
+async def test_rapid_reports_write_no_log_entries(api: Api) -> None:
     path = await made(api)
     await api("GET", path)
     before = api.node.raft.applied_index
@@ -159,16 +159,14 @@ async def test_other_addresses_do_nothing(api: Api, end: str) -> None:
         ({"every_seconds": 0}, ">= 1"),
     ],
 )
-async def test_what_cannot_be_expected_is_refused(
-    api: Api, fields: dict[str, Any], told: str
-) -> None:
+async def test_an_invalid_schedule_is_refused(api: Api, fields: dict[str, Any], told: str) -> None:
     answer = await api("PUT", "/v1/checkins/backup", fields)
     assert answer.status == 422
     assert told in answer.json["detail"]
     assert (await api.get("/v1/checkins"))["items"] == []
 
 
-async def test_who_has_all_that_there_may_be_hears_what_to_do(
+async def test_the_error_at_the_limit_of_checkins_says_what_to_do(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Checkins, "rows_max", 1)
@@ -178,8 +176,8 @@ async def test_who_has_all_that_there_may_be_hears_what_to_do(
     assert answer.json["detail"].endswith("Delete one first.")
 
 
-async def test_its_address_is_all_that_it_takes(api: Api) -> None:
-    """Where keys are asked for, too; and only who may change it sees the address."""
+async def test_reporting_needs_only_the_secret_url(api: Api) -> None:
+    """This holds with access control too. Only keys that may change the check-in see its URL."""
     admin = {"Authorization": f"Bearer {(await api('POST', '/v1/access/init', {})).json['key']}"}
     made = await api("PUT", "/v1/checkins/backup", HOURLY, **admin)
     reader = await api("POST", "/v1/keys", {"name": "r", "role": "viewer"}, **admin)
@@ -189,6 +187,6 @@ async def test_its_address_is_all_that_it_takes(api: Api) -> None:
     assert (await api.get("/v1/checkins/backup", **viewer))["state"] == "ok"
 
 
-async def test_its_name_can_stand_in_a_crontab(api: Api) -> None:
+async def test_a_name_that_would_break_a_crontab_is_refused(api: Api) -> None:
     answer = await api("PUT", "/v1/checkins/50%25%20off", HOURLY)
     assert (answer.status, answer.code) == (422, "validation")

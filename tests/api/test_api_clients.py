@@ -1,4 +1,4 @@
-"""Clients that others' generators make of /openapi.json: typed, and of use against a node."""
+"""Tests that clients generated from /openapi.json by third-party tools work against a node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def document(api, tmp_path):
     find_spec("openapi_python_client") is None, reason="needs pip install --group contract"
 )
 async def test_a_python_client(api, document, tmp_path, monkeypatch):
-    monkeypatch.delenv("SSL_CERT_FILE")  # httpx wants to find something in it
+    monkeypatch.delenv("SSL_CERT_FILE")  # httpx fails unless the file has certificates
     (tmp_path / "config.yml").write_text("post_hooks: []\n")
     generate = (sys.executable, "-m", "openapi_python_client", "generate")
     told = await run(

@@ -1,4 +1,4 @@
-"""Limits of keys, and the keys of jobs."""
+"""Tests concurrency limits, rate limits, pauses and fair sharing by limit key."""
 
 from __future__ import annotations
 
@@ -97,8 +97,8 @@ async def test_of_a_batch_only_the_job_with_wrong_keys_is_refused(api: Api) -> N
     assert keys == [{"a": "x"}, {"b": "y"}]
 
 
-async def test_keys_that_are_alike_come_as_they_were_said(api: Api) -> None:
-    """They go through the log as columns; whoever has another one, or costs more, as before."""
+async def test_keys_of_a_homogeneous_batch_are_preserved(api: Api) -> None:
+    """The log stores such keys as columns, unless a job has other key names or a higher cost."""
     alike = [{"name": "send", "keys": {"b": f"{n}", "a": "x"}} for n in range(3)]
     other = {"name": "send", "keys": {"a": "x"}, "costs": {"a": 7}}
     for batch in (alike, [*alike, other], [*alike, {"name": "send"}]):

@@ -1,4 +1,4 @@
-"""Locks over HTTP: one owner at a time, and a queue for the others."""
+"""Tests locks and semaphores over HTTP: ownership, the wait queue and deadlock detection."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ async def test_a_lock_goes_from_owner_to_owner(api: Api) -> None:
     assert (await api("GET", "/v1/locks/tape")).code == "unknown_lock"
 
 
-async def test_who_waits_too_long_leaves_the_queue(api: Api) -> None:
+async def test_a_waiter_that_times_out_leaves_the_queue(api: Api) -> None:
     await api("POST", "/v1/locks/db", {"owner": "ann"})
     late = await api("POST", "/v1/locks/db", {"owner": "bob", "wait_seconds": 0.01})
     assert (late.status, late.code) == (409, "locked")
     assert (await api.get("/v1/locks/db"))["waiting"] == []
 
 
-async def test_a_lock_with_places_has_so_many_owners(api: Api) -> None:
+async def test_a_semaphore_has_at_most_size_owners(api: Api) -> None:
     sized = await api("PATCH", "/v1/locks/licence", {"size": 2})
     assert (sized.status, sized.json["size"], sized.json["free"]) == (200, 2, 2)
     for owner in ("ann", "bob"):
@@ -60,7 +60,7 @@ async def test_a_lock_with_places_has_so_many_owners(api: Api) -> None:
     assert (await api("PATCH", "/v1/locks/licence", {"size": 0})).code == "validation"
 
 
-async def test_nobody_waits_in_a_circle(api: Api) -> None:
+async def test_a_wait_that_would_deadlock_is_refused(api: Api) -> None:
     for owner, name in (("ann", "a"), ("bob", "b")):
         assert (await api("POST", f"/v1/locks/{name}", {"owner": owner})).status == 200
     waiting = asyncio.create_task(api("POST", "/v1/locks/b", {"owner": "ann", "wait_seconds": 60}))
@@ -72,7 +72,7 @@ async def test_nobody_waits_in_a_circle(api: Api) -> None:
     assert (await waiting).json["owner"] == "ann"
 
 
-async def test_who_asks_for_a_lock_that_has_fewer_places_than_owners_waits(api: Api) -> None:
+async def test_a_shrunk_semaphore_admits_nobody_until_enough_owners_leave(api: Api) -> None:
     await api("PATCH", "/v1/locks/licence", {"size": 2})
     for owner in ("ann", "bob"):
         await api("POST", "/v1/locks/licence", {"owner": owner})

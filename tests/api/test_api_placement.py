@@ -1,4 +1,4 @@
-"""What jobs need of their worker."""
+"""Tests placement: the resources and labels that a job requires of its worker."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from api_fakes import Api
 LABELS = {"zone": "eu", "resource.gpu": "2"}
 
 
-async def test_a_job_that_no_worker_could_take_is_told_so_at_once(api: Api) -> None:
+async def test_unmet_placement_is_reported_at_submission(api: Api) -> None:
     worker = await api.worker(labels=LABELS)
     wanted = {"name": "t", "resources": {"gpu": 4}, "prefers": {"zone": "us"}}
     answer = (await api("POST", "/v1/jobs", wanted)).json
@@ -40,10 +40,10 @@ async def test_a_job_that_no_worker_could_take_is_told_so_at_once(api: Api) -> N
         {"resources": {"gpu": 1}, "requires": {"zone": "eu"}, "locks": ["ledger"]},
     ],
 )
-async def test_a_job_that_is_skipped_as_it_comes_keeps_what_it_needs(
+async def test_a_job_skipped_at_submission_keeps_its_requirements(
     api: Api, needs: dict[str, object]
 ) -> None:
-    """As one that is skipped later, so that its clone runs where it should have."""
+    """It must match a job that is skipped later, so that its clone runs on the right worker."""
     first = await api.submit()
     job = {"name": "t", "depends_on": [first], **needs}
     ids = [(await api("POST", "/v1/jobs", job)).json["id"]]
@@ -64,7 +64,7 @@ async def test_a_held_job_is_counted_once_if_nobody_serves_its_queue(api: Api) -
     assert [(each["reason"], each["ready"]) for each in held] == [("no_worker", 1)]
 
 
-async def test_who_waits_for_resources_is_told_so(api: Api) -> None:
+async def test_a_job_that_waits_for_resources_shows_that_reason(api: Api) -> None:
     worker = await api.worker(labels=LABELS)
     first = await api.submit(resources={"gpu": 1.5})
     assert [str(job.job_id) for job in await worker.take()] == [first]

@@ -1,4 +1,4 @@
-"""Queues and task names: what waits in them, and what operators pause, bound and empty."""
+"""Tests how operators list, pause, limit, order and purge queues and task names."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from api_fakes import Api, FakeWorker
 
 
 async def taken(worker: FakeWorker) -> list[str]:
-    """The next jobs that it is given."""
+    """Returns the ids of the next jobs that the worker is assigned."""
     return [str(job.job_id) for job in await worker.take()]
 
 

@@ -1,4 +1,4 @@
-"""Jobs that ask for the release of the code that runs them."""
+"""Tests jobs that are pinned to a release of the workers' code."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quorate.wire.parsing.app_release_label import RELEASE
 OLD, NEW = {RELEASE: "3a1b"}, {RELEASE: "4f2c"}
 
 
-async def test_a_job_waits_for_its_release_until_somebody_lets_others_take_it(api: Api) -> None:
+async def test_a_job_waits_for_its_release_until_it_is_changed_to_any(api: Api) -> None:
     worker = await api.worker(labels=OLD)
     plain = await api.submit()
     job = await api.submit(release="4f2c", keys={"customer": "a"})
@@ -23,13 +23,13 @@ async def test_a_job_waits_for_its_release_until_somebody_lets_others_take_it(ap
     )
     changed = await api("PATCH", f"/v1/jobs/{job}", {"release": "any"})
     assert (changed.json["placement"], changed.json["keys"]) == (None, {"customer": "a"})
-    api.node.wall.advance(300)  # it comes back in a moment
+    api.node.wall.advance(300)  # a changed job becomes ready after a short delay
     later = await api.submit()
     taken = [*await worker.take(), *await worker.take()]
     assert {str(each.job_id) for each in taken} == {job, later}
 
 
-async def test_nobody_at_all_is_told_by_the_release_too(api: Api) -> None:
+async def test_the_release_is_named_when_there_is_no_worker_at_all(api: Api) -> None:
     job = await api.submit(release="4f2c")
     why = await api.get(f"/v1/jobs/{job}/why")
     assert why["explanation"].startswith("no worker of release 4f2c yet: ")
@@ -43,7 +43,7 @@ async def test_a_change_of_other_needs_keeps_the_release(api: Api) -> None:
     assert changed.json["placement"]["requires"] == {"zone": "us"}
 
 
-async def test_who_runs_again_by_hand_gets_the_code_of_today(api: Api) -> None:
+async def test_a_manual_retry_clone_or_replay_drops_the_release(api: Api) -> None:
     worker = await api.worker(labels=NEW)
     jobs = [await api.submit(release="4f2c", max_retries=0) for _ in range(3)]
     taken = [each for _ in jobs for each in await worker.take()]
@@ -70,7 +70,7 @@ async def test_who_runs_again_by_hand_gets_the_code_of_today(api: Api) -> None:
         {"release": "a", "schedule": "* * * * *"},
     ],
 )
-async def test_what_is_no_release_is_refused(api: Api, fields: dict[str, str]) -> None:
+async def test_an_invalid_release_is_refused(api: Api, fields: dict[str, str]) -> None:
     refused = await api("POST", "/v1/jobs", {"name": "t", **fields})
     assert (refused.status, refused.code) == (422, "validation")
 

@@ -1,4 +1,4 @@
-"""What the cluster says of a store that it does not know."""
+"""Tests /v1/store, which tells a cleaner which files of an external store are still in use."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def reference(file_id: str) -> dict[str, Any]:
     return {"$stored": f"s3://bucket/outputs/7-1-{file_id}.json", "bytes": 9}
 
 
-async def test_whatever_is_not_over_keeps_the_files_that_it_refers_to(api: Api) -> None:
+async def test_files_that_unfinished_work_refers_to_are_in_use(api: Api) -> None:
     assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
     mark = (await api.get("/v1/store"))["mark"]
     ids = [f"{mark}{n:016x}" for n in range(8)]
@@ -39,7 +39,7 @@ async def test_whatever_is_not_over_keeps_the_files_that_it_refers_to(api: Api) 
     ]
     assert (await api("POST", "/v1/workflows", {"name": "w", "steps": steps})).status == 201
     await api.submit(on_failure={"name": "t", "payload": {"x": reference(after)}})
-    batch = [{"name": "t", "payload": reference(many)}] * 20  # which are kept as one blob
+    batch = [{"name": "t", "payload": reference(many)}] * 20  # the state stores these as one blob
     assert (await api("POST", "/v1/jobs/batch", batch)).status == 201
     answer = await api("POST", "/v1/store/files", {"files": ids})
     assert answer.json["used"] == [each for each in ids if each != nobodys]
@@ -65,7 +65,7 @@ async def test_jobs_are_forgotten_once_neither_state_nor_history_has_them(
     assert await forgotten() == {"forgotten": [], "complete": False}
 
 
-async def test_nobody_cleans_up_for_another_tenant_nor_for_another_life(api: Api) -> None:
+async def test_files_of_another_tenant_or_incarnation_are_never_unused(api: Api) -> None:
     tenants = Tenants(api)
     await tenants.open()
     red, blue, whole = [await tenants.get(who, "/v1/store") for who in ("red", "blue", "cluster")]
@@ -74,7 +74,7 @@ async def test_nobody_cleans_up_for_another_tenant_nor_for_another_life(api: Api
     asked = {"files": [blue["mark"] + "0" * 16]}
     assert (await tenants("red", "POST", "/v1/store/files", asked)).json["used"] == asked["files"]
     assert (await tenants("cluster", "POST", "/v1/store/files", asked)).json == {"used": []}
-    api.node.log.incarnation = "cd" * 8  # restored, or begun anew
+    api.node.log.incarnation = "cd" * 8  # as after a restore or a new start
     other = await tenants.get("cluster", "/v1/store")
     assert not whole["mark"].startswith(other["cleans"])
     api.node.log.incarnation = "-"  # as an earlier release left it

@@ -1,4 +1,4 @@
-"""Templates in use: what waits and what has failed follow a rollback, and tenants share them."""
+"""Tests that pending and failed jobs follow a template's rollback, and sharing between tenants."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def test_what_waits_and_what_has_failed_follow_a_rollback(
         assert (job["tags"], job["keys"]) == (["template:report@1"], {"customer": "c1"})
         assert job["metadata"] == {"day": day}
         assert (job["scheduled_at"], job["unique_key"]) == (before["scheduled_at"], f"k{day}")
-        again = {"parameters": {"day": day}, "key": f"k{day}"}  # as a job of this task has it
+        again = {"parameters": {"day": day}, "key": f"k{day}"}  # the key moved to the new task
         answer = await api("POST", "/v1/templates/report/submit", again)
         assert (answer.status, answer.json["id"]) == (200, before["id"])
     assert [(job.job_id, job.name) for job in await worker.take()] == [
@@ -72,7 +72,7 @@ async def test_what_waits_and_what_has_failed_follow_a_rollback(
     ]
     assert (await api.get(f"/v1/jobs/{old['id']}"))["status"] == "failed"  # before the bad release
     assert (await api.get(f"/v1/jobs/{runs['id']}"))["name"] == "reprot"
-    again = (await api("POST", ACTIVATE, body)).json  # by somebody who has heard no answer
+    again = (await api("POST", ACTIVATE, body)).json  # a retry after a lost response
     assert (again["jobs_changed"], again["jobs_replayed"], again["left_count"]) == (0, 0, 0)
 
 
@@ -87,7 +87,7 @@ async def test_the_old_version_starts_no_more_while_thousands_follow(
     await api("PATCH", f"/v1/jobs/{changed}", {"payload": "by hand"})
     done = (await api("POST", ACTIVATE, {"version": 1, "pending": True})).json
     assert (done["jobs_changed"], [each["id"] for each in done["left"]]) == (4, [changed])
-    api.node.wall.advance(300)  # all come back in a moment
+    api.node.wall.advance(300)  # changed jobs become ready after a short delay
     worker, given = await api.worker(tasks=("report", "reprot")), dict[str, str]()
     while len(given) < len(jobs):
         given |= {str(job.job_id): job.name for job in await worker.take()}
@@ -198,7 +198,7 @@ async def test_tenants_share_what_is_encrypted(encrypted: Tenants) -> None:
         ("POST", "/activate", {"version": 1}), ("GET", "?version=7", None), ("DELETE", "", None),
     ):  # fmt: skip
         assert (await tenants("blue", method, theirs + path, body)).status == 403, (method, path)
-    # What its owner activates is used at once; jobs that wait are their own tenant's to change.
+    # The owner's activation applies to new jobs at once. Only their own tenant moves pending jobs.
     await tenants("red", "PUT", own, GOOD)
     await tenants("red", "POST", f"{own}/activate", {"version": 2, "pending": True})
     assert (await tenants.get("blue", f"/v1/jobs/{made['id']}"))["name"] == "reprot"
@@ -217,17 +217,17 @@ async def test_operators_share_with_all(tenants: Tenants) -> None:
     await tenants("cluster", "PUT", "/v1/templates/report/sharing", {"tenants": ["*"]})
     (listed,) = (await tenants.get("blue", "/v1/templates"))["items"]
     assert (listed["name"], listed["shared_by"]) == ("report", "default")
-    own = await tenants("blue", "PUT", "/v1/templates/report", BAD)  # goes before theirs
+    own = await tenants("blue", "PUT", "/v1/templates/report", BAD)  # shadows the shared template
     assert (own.json["version"], own.json["shared_by"]) == (1, "")
     (listed,) = (await tenants.get("blue", "/v1/templates"))["items"]
     assert listed == own.json
     await tenants("cluster", "PUT", "/v1/templates/report/sharing", {"tenants": ["blue", "red"]})
-    await tenants("cluster", "DELETE", "/v1/tenants/blue")  # there may be another one of this name
+    await tenants("cluster", "DELETE", "/v1/tenants/blue")  # the name may be reused later
     row = await tenants.get("cluster", "/v1/templates/report")
     assert row["shared_with"] == ["red"]
 
 
-async def test_no_tenant_fills_the_memory_for_all(
+async def test_a_tenants_templates_have_a_size_limit(
     encrypted: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (await encrypted("red", "PUT", "/v1/templates/report", BAD)).status == 200

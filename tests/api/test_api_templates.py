@@ -1,4 +1,4 @@
-"""/v1/templates: versions, what is made of them, and what is refused."""
+"""Tests /v1/templates: versions, submissions from templates, and invalid input."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ async def test_a_value_that_does_not_fit_is_named(
         ({}, "/job"),
     ],
 )  # fmt: skip
-async def test_what_would_make_no_job_is_not_stored(
+async def test_an_invalid_template_is_not_stored(
     api: Api, template: dict[str, Any], pointer: str
 ) -> None:
     answer = await api("PUT", "/v1/templates/report", template)
@@ -113,14 +113,14 @@ async def test_what_would_make_no_job_is_not_stored(
     assert (await api("GET", "/v1/templates/report")).status == 404
 
 
-async def test_a_text_may_look_like_a_parameter_if_that_is_said(api: Api) -> None:
+async def test_dollar_value_escapes_text_that_looks_like_a_parameter(api: Api) -> None:
     told = {"$value": "write {$param: day}"}
     await api("PUT", "/v1/templates/help", {"job": {"name": "x", "payload": told}})
     made = await api("POST", "/v1/templates/help/submit", {})
     assert made.json["payload"] == "write {$param: day}"
 
 
-async def test_no_version_comes_back_whose_calendar_is_gone(api: Api) -> None:
+async def test_a_version_whose_calendar_is_deleted_cannot_be_activated(api: Api) -> None:
     await api("PUT", "/v1/calendars/off", {"days": [{"date": "2030-12-25"}]})
     for more in ({"calendars": ["off"]}, {}):
         body = {"schedule": {"name": "x", "schedule": "@daily", **more}}
@@ -139,7 +139,7 @@ async def test_no_version_comes_back_whose_calendar_is_gone(api: Api) -> None:
         ({"the day": {}}, "A name has up to 64 letters"),
     ],
 )
-async def test_a_slip_in_a_parameter_is_told_with_what_would_do(
+async def test_a_mistake_in_a_parameter_is_refused_with_a_hint(
     api: Api, parameters: dict[str, Any], says: str
 ) -> None:
     body = {"job": {"name": "x"}, "parameters": parameters}

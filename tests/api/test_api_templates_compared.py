@@ -1,4 +1,4 @@
-"""What a change of templates would be, and what applications bring at every start."""
+"""Tests plans and diffs of templates, and the templates that applications declare at startup."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def test_a_plan_names_what_differs(api: Api) -> None:
     assert (await api("POST", "/v1/templates/flow/plan", bad)).status == 422
 
 
-async def test_what_code_brings_again_undoes_no_rollback(api: Api) -> None:
+async def test_redeclaring_a_template_does_not_undo_a_rollback(api: Api) -> None:
     async def bring(**fields: Any) -> int:
         said = {**job(**fields), "source": "declared-in:shop"}
         return int((await api("PUT", "/v1/templates/t", said)).json["active_version"])
@@ -71,7 +71,7 @@ async def test_a_plan_shows_payloads_only_to_who_may_see_them(api: Api) -> None:
     ]
 
 
-async def test_workers_bring_templates_and_choose_no_version(api: Api) -> None:
+async def test_workers_may_declare_templates_but_not_activate_versions(api: Api) -> None:
     key = (await api("POST", "/v1/access/init", {"grace_seconds": 0})).json["key"]
     admin = {"Authorization": f"Bearer {key}"}
     made = await api("POST", "/v1/keys", {"name": "w", "role": "worker"}, **admin)

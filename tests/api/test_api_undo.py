@@ -1,4 +1,4 @@
-"""What was done to many is taken back over HTTP, by who might do it."""
+"""Tests undoing bulk actions over HTTP, and who is allowed to undo them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tenants_rig import Tenants
 
 
 async def test_a_filter_is_cancelled_in_parts_and_undone_at_once(api: Api) -> None:
-    """Beside a job that had been waited for and has completed meanwhile."""
+    """One of the cancelled jobs depends on a job that completes before the undo."""
     first = await api.submit()
     waits = {"name": "t", "depends_on": [first], "tags": ["x"]}
     second = (await api("POST", "/v1/jobs", waits)).json["id"]
@@ -25,7 +25,7 @@ async def test_a_filter_is_cancelled_in_parts_and_undone_at_once(api: Api) -> No
     assert (answer["undone"], answer["left"], answer["more"]) == (2, [], False)
     assert (await api.get(f"/v1/jobs/{third}"))["status"] == "pending"
     assert (await api.get(f"/v1/jobs/{second}"))["status"] in ("pending", "running")
-    assert (await api("POST", path)).json["undone"] == 2  # as who has lost the answer asks again
+    assert (await api("POST", path)).json["undone"] == 2  # a retry after a lost response
     assert (await api("POST", "/v1/undo/7")).code == "unknown_undo"
     (listed,) = (await api.get("/v1/undo"))["items"]
     assert (listed["jobs"], listed["undone"]) == (2, 2)
@@ -73,7 +73,7 @@ async def test_who_could_do_it_may_undo_it(tmp_path) -> None:
 
 
 async def test_an_undo_is_one_entry_of_the_audit_trail(tmp_path) -> None:
-    """However many jobs waited for others, each of which has a page of its own."""
+    """This holds although each job with a dependency is restored on a separate page."""
     async with serving(tmp_path) as api:
         jobs = [await api.submit(delay_seconds=600) for _ in range(5)]
         for job_id in jobs:
@@ -86,8 +86,8 @@ async def test_an_undo_is_one_entry_of_the_audit_trail(tmp_path) -> None:
         assert actions.count("undo") == 1
 
 
-async def test_one_job_after_the_other_is_undone_as_one(api: Api) -> None:
-    """Only who asks for it pays for it."""
+async def test_single_cancellations_can_share_one_undo(api: Api) -> None:
+    """Only requests with the X-Quorate-Undo header pay for an undo record."""
     jobs, undo = [await api.submit(delay_seconds=600) for _ in range(2)], "0"
     for job_id in jobs:
         answer = await api("POST", f"/v1/jobs/{job_id}/cancel", **{"X-Quorate-Undo": undo})
@@ -102,8 +102,8 @@ async def test_one_job_after_the_other_is_undone_as_one(api: Api) -> None:
 
 
 async def test_jobs_come_back_before_those_that_wait_for_them(api: Api) -> None:
-    """Whatever the order in which they were cancelled, and however many ask for it at once. What
-    stays away is named to each."""
+    """This holds for any order of cancellation and for concurrent undo requests. The response lists
+    the jobs that could not be restored."""
     first = await api.submit()
     second = (await api("POST", "/v1/jobs", {"name": "t", "depends_on": [first]})).json["id"]
     third = (await api("POST", "/v1/jobs", {"name": "t", "depends_on": [second]})).json["id"]
@@ -123,7 +123,7 @@ async def test_jobs_come_back_before_those_that_wait_for_them(api: Api) -> None:
     assert (listed["jobs"], listed["undone"], listed["left"]) == (4, 3, 1)
 
 
-async def test_a_dry_run_names_what_has_followed_and_begun(api: Api) -> None:
+async def test_a_dry_run_lists_the_follow_up_jobs_that_it_cannot_undo(api: Api) -> None:
     job_id = await api.submit(on_failure={"name": "t"}, delay_seconds=600)
     undo = (await api("POST", "/v1/jobs/cancel", {"ids": [job_id]})).json["undo"]
     assert (await api("POST", f"/v1/undo/{undo}", {"dry_run": True})).json["left"] == []

@@ -1,4 +1,4 @@
-"""Why a job waits: every cause by name, and what would help."""
+"""Tests that /v1/jobs/{id}/why names every reason why a job waits, and what would help."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def test_the_nearest_miss_among_workers_is_named(api: Api) -> None:
     )
 
 
-async def test_whose_task_was_renamed_is_told_how_to_keep_its_jobs(api: Api) -> None:
+async def test_a_possibly_renamed_task_gets_a_hint(api: Api) -> None:
     job = await api.submit(name="send", queue="mail")
     api.node.wall.advance(5_000)
     worker = await api.worker(queues=("mail",), tasks=("deliver",))
@@ -101,7 +101,7 @@ async def test_a_job_in_line_knows_its_place(api: Api) -> None:
     assert (await why(api, urgent))["position"] == 0
 
 
-async def test_nobody_is_no_job(api: Api) -> None:
+async def test_an_unknown_job_is_refused(api: Api) -> None:
     assert (await api("GET", "/v1/jobs/99/why")).code == "unknown_job"
 
 
@@ -164,13 +164,13 @@ async def test_a_job_that_waited_for_its_worker_says_so(api: Api) -> None:
 
 
 async def estimated_s(api: Api, job_id: str) -> float:
-    """After how long it is said to start, in half of all cases."""
+    """Returns the median estimate of the seconds until the job starts."""
     told = (await why(api, job_id))["estimated_start"]["p50"]
     return datetime.fromisoformat(told).timestamp() - api.node.wall.now_ms() / 1000
 
 
 async def run_for(api: Api, seconds: int, slots: int) -> None:
-    """Every job takes a second."""
+    """Runs a worker for `seconds` seconds, during which each job takes one second."""
     worker = await api.worker(slots=slots)
     for _ in range(seconds):
         jobs = await worker.take()
@@ -180,7 +180,7 @@ async def run_for(api: Api, seconds: int, slots: int) -> None:
         ids, attempts = [job.job_id for job in jobs], [job.attempt for job in jobs]
         await api.node.registry.complete(worker.id, ids, attempts, None, None)
         api.node.registry.grant(worker.id, len(ids))
-    await worker.take()  # the next ones run when somebody asks
+    await worker.take()  # so that jobs are running when the test asks for an estimate
 
 
 async def test_a_burst_after_idle_hours_is_estimated_by_what_has_run_of_it(api: Api) -> None:

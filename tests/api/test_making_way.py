@@ -1,4 +1,4 @@
-"""Something is done to thousands of jobs, and others go on using the cluster."""
+"""Tests that bulk actions on thousands of jobs are throttled, so that other requests get served."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cluster.api.undo import undo_routes
 from cluster.machine.commands import SubmitJobs
 
 
-async def test_others_are_served_between_its_parts(
+async def test_others_are_served_between_the_parts_of_a_bulk_action(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rests: list[int] = []
@@ -34,7 +34,7 @@ async def test_others_are_served_between_its_parts(
 
 
 @pytest.mark.parametrize("by", ["queue", "status"])
-async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
+async def test_a_bulk_cancel_of_pending_jobs_spares_those_that_start_meanwhile(
     api: Api, monkeypatch: pytest.MonkeyPatch, by: str
 ) -> None:
     begun: list[str] = []
@@ -57,9 +57,9 @@ async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
     assert (await api("POST", f"/v1/undo/{told['undo']}")).json["undone"] == 1_497
 
 
-async def test_it_rests_only_while_others_are_at_work(api: Api) -> None:
+async def test_bulk_actions_pause_only_while_there_is_other_work(api: Api) -> None:
     proposer = api.node.services.proposer
-    never: Any = None  # such a rest would raise
+    never: Any = None  # sleeping for None seconds raises TypeError
     await write_route_helpers.throttle_bulk(api.node.services, never, 0)
     waiting = asyncio.ensure_future(proposer.propose(SubmitJobs([])))
     await asyncio.sleep(0)
@@ -76,7 +76,7 @@ async def test_it_rests_only_while_others_are_at_work(api: Api) -> None:
         ({"description": "by hand"}, write_route_helpers.COST_PER_S / 2),
     ],
 )
-async def test_it_rests_for_longer_after_jobs_that_cost_more(
+async def test_bulk_actions_pause_longer_after_expensive_jobs(
     api: Api, monkeypatch: pytest.MonkeyPatch, more: dict[str, Any], per_s: float
 ) -> None:
     rests_s: list[float] = []

@@ -1,4 +1,4 @@
-"""Times in answers are put together from tables: the same text as `datetime` writes."""
+"""Tests that timestamps formatted from lookup tables match the output of `datetime`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups and kept log of a small state."""
+"""Builds backups and archived log of a small state for tests."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FLAGS = ["--listen", "127.0.0.1:7101", "--http", "127.0.0.1:8101"]
 
 
 def batches(count: int) -> list[Batch]:
-    """One submission of three jobs a second, after a worker that takes the first two."""
+    """Returns one batch per second, each with three jobs. The first also starts two on a worker."""
     worker = WorkerSpec("w", 8, ("default",), ("task",))
     group = JobGroup(JobSpec("task", max_retries=1), [b"x", b"y", b"z"])
     first = [RegisterWorker(worker), SubmitJobs([group]), AssignJobs(1, [1, 2])]
@@ -48,7 +48,7 @@ def replayed(count: int) -> State:
 
 
 def keep(folder: Path, writer: str, first: int, last: int) -> None:
-    """Entries at log indexes 10 times their number, as other entries stand between them."""
+    """Archives batches `first` to `last`. Batch n has log index 10n, as if others lay between."""
     state, log = State(), LogArchiveWriter(folder, writer)
     for number, batch in enumerate(batches(last), 1):
         apply(state, batch)
@@ -77,6 +77,6 @@ def write_backup(path: Path, state: State, index: int, term: int = 3) -> None:
 
 
 def replayed_to(state: State, index: int, target: ReplayTarget) -> tuple[int, int]:
-    """How many entries were applied, and which one was the last."""
+    """Replays the log, and returns the number of applied entries and the index of the last one."""
     steps = [step.position for step in replay(state, index, target)]
     return len(steps), steps[-1] if steps else index

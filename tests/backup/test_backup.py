@@ -1,4 +1,4 @@
-"""The backup file, and restores from it."""
+"""Tests the backup file format, and restoring a node from a backup."""
 
 from __future__ import annotations
 
@@ -107,13 +107,13 @@ def test_a_backup_that_was_cut_off_is_noticed(tmp_path: Path) -> None:
     path.write_bytes(whole[:-2_000])
     with open_bundle(path) as bundle, pytest.raises(BackupError):
         bundle.check()
-    for lacking in (1, 512, 1_024):  # nothing but the mark of the end
+    for lacking in (1, 512, 1_024):  # only the end-of-archive marker is cut
         path.write_bytes(whole[:-lacking])
         with open_bundle(path) as bundle, pytest.raises(BackupError, match="is cut off at"):
             bundle.check()
 
 
-def test_what_ran_has_used_its_attempt_up_and_is_retried() -> None:
+def test_running_jobs_lose_their_attempt_and_are_retried() -> None:
     state = replayed(2)
     assert detach(state, 1_000) == (2, [])
     jobs = state.tables.jobs
@@ -127,7 +127,7 @@ def test_what_ran_has_used_its_attempt_up_and_is_retried() -> None:
 
 
 def backup_and_log(folder: Path) -> list[str]:
-    """A backup of entry 30 and log from 10 to 90: how a restore is asked for."""
+    """Writes a backup at index 30 and log from 10 to 90, and returns the restore command."""
     write_backup(folder / "b.tar", replayed(3), 30)
     keep(folder / "kept", NODE_A, 1, 9)
     return ["restore", str(folder / "b.tar"), "--log", str(folder / "kept")]
@@ -143,7 +143,7 @@ def backup_and_log(folder: Path) -> list[str]:
         ),
     ],
 )
-def test_no_log_leads_back_to_a_moment_before_the_backup(
+def test_a_target_before_the_backup_is_refused(
     target: list[str], why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data = tmp_path / "data"
@@ -155,7 +155,7 @@ def test_no_log_leads_back_to_a_moment_before_the_backup(
 def test_a_folder_without_kept_log_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The one above the right one, say: nothing found must not pass for nothing done."""
+    """A wrong folder, such as the parent, must not be mistaken for a log without new entries."""
     *command, _ = backup_and_log(tmp_path)
     assert main([*command, str(tmp_path), "--", *FLAGS, "--data", str(tmp_path / "data")]) == 1
     assert "has no archived log" in capsys.readouterr().err
@@ -199,7 +199,7 @@ def test_what_finished_after_the_backup_is_in_the_history(tmp_path: Path) -> Non
     assert [gap.entries for gap in standing.gaps] == [(1, 30)], "the backup had no history"
 
 
-def test_members_that_skip_other_numbers_are_of_another_cluster(tmp_path: Path) -> None:
+def test_different_skip_ids_give_different_cluster_ids(tmp_path: Path) -> None:
     command = backup_and_log(tmp_path)
     found = set()
     for skipped in ("5", "500"):
@@ -226,7 +226,7 @@ def test_a_folder_with_anything_in_it_is_never_written_over(
 
 
 def test_a_new_file_system_counts_as_an_empty_folder(tmp_path: Path) -> None:
-    """ext4 puts a folder of its own into each."""
+    """ext4 creates `lost+found` in every new file system."""
     path, data = tmp_path / "b.tar", tmp_path / "data"
     write_backup(path, replayed(3), 30)
     (data / "lost+found").mkdir(parents=True)
@@ -259,7 +259,7 @@ def test_wrong_arguments_are_one_line_and_make_no_folder(
     assert not (tmp_path / "data").exists()
 
 
-def test_a_row_of_the_history_comes_back_as_what_the_machine_told() -> None:
+def test_a_history_row_converts_to_a_finished_job_and_back() -> None:
     past = PastAttempt(1, 4, 5, 6, "failed", "ValueError", "no", "log")
     row = FinishedJob(
         job_id=9, index=70, status="failed", name="task", queue="q", tags=("a",), finished_ms=11,

@@ -1,4 +1,4 @@
-"""Object stores, whose buckets are made by whoever asks for a folder, as `s3fs` and others do."""
+"""Tests that backups never create a bucket, which `s3fs` and others do when asked for a folder."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cluster.backup.object_store import BackupUploader, Store
 
 
 class Buckets(MemoryFileSystem):  # type: ignore[misc]
-    """Paths begin with a bucket; there are no folders, and a file needs its bucket alone."""
+    """A fake object store. Paths begin with a bucket, and a file needs its bucket but no folder."""
 
     protocol = "bucket"
     root_marker = ""
@@ -100,16 +100,16 @@ def test_a_misspelt_bucket_is_named_and_never_made(
     assert (Buckets.made, Buckets.buckets, Buckets.store) == ([], {"right"}, {})
 
 
-def test_a_file_that_is_gone_here_is_no_missing_bucket(tmp_path: Path) -> None:
+def test_a_missing_local_file_is_not_reported_as_a_missing_bucket(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match="gone"):
         Store("bucket://right/quorate").put(tmp_path / "gone", "x")
 
 
 @pytest.mark.parametrize("size", [1 << 20, 500 << 20, 1 << 40])
-def test_what_goes_to_s3_is_in_memory_in_small_pieces(
+def test_uploads_to_s3_use_bounded_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
-    """s3fs reads as many as it is told at once, by default 500 MiB."""
+    """s3fs buffers `chunksize` times `max_concurrency` bytes, which is 500 MiB by default."""
     told: dict[str, int] = {}
     monkeypatch.setattr(Buckets, "protocol", ("s3", "bucket"))
     monkeypatch.setattr(Buckets, "put_file", lambda files, path, target, **said: told.update(said))

@@ -1,4 +1,4 @@
-"""Kept log that lacks entries: no restore passes over them, wherever it was to end."""
+"""Tests that a restore never skips a gap in the archived log, whatever its target is."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from cluster.machine.state import State
         "to just before the log goes on",
     ],
 )
-def test_a_restore_does_not_end_before_a_gap_when_its_moment_lies_in_it(
+def test_a_restore_fails_when_its_target_lies_in_a_gap(
     target: dict[str, int], tmp_path: Path
 ) -> None:
-    """Entries 40, 50 and 60 were kept by nobody. What they booked was acknowledged by then."""
+    """No node archived entries 40, 50 and 60, but their writes had been acknowledged."""
     keep(tmp_path, NODE_A, 1, 3)
     keep(tmp_path, NODE_B, 7, 9)
     with pytest.raises(BackupError, match=r"lacks entries between 30 and 70.*restore to index 30"):
@@ -36,17 +36,15 @@ def test_a_restore_does_not_end_before_a_gap_when_its_moment_lies_in_it(
 
 
 @pytest.mark.parametrize("target", [{"index": 35}, {"at_ms": 3_999}], ids=str)
-def test_entries_that_are_none_of_the_machine_are_no_gap(
-    target: dict[str, int], tmp_path: Path
-) -> None:
-    """Elections have numbers in the log, too: 31 to 39 are such. The state stays as it is."""
+def test_raft_entries_without_commands_are_no_gap(target: dict[str, int], tmp_path: Path) -> None:
+    """Elections use log indexes too, here 31 to 39. They do not change the state."""
     keep(tmp_path, NODE_A, 1, 9)
     state = replayed(2)
     assert [step.position for step in replay(state, 20, ReplayTarget(tmp_path, **target))] == [30]
     assert state.digest == replayed(3).digest
 
 
-def test_an_entry_that_cannot_be_tried_is_no_gap(
+def test_a_failed_check_is_not_reported_as_a_gap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(state: State, batch: Batch) -> None:

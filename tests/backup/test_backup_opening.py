@@ -1,4 +1,4 @@
-"""What people make of a backup file: it is read all the same, or what it is now is named."""
+"""Tests that a renamed, compressed or repacked backup is still read, or gets a clear error."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def unpacked(backup: Path, odd: Path) -> None:
 
 
 def unpacked_and_packed(backup: Path, odd: Path) -> None:
-    """Other names, and another order."""
+    """Repacks the parts with other paths and in another order."""
     unpacked(backup, backup.parent / "parts")
     with tarfile.open(odd, "w") as archive:
         for name in ("state.snap", "manifest.json"):
@@ -75,7 +75,7 @@ ODD = {
 
 
 @pytest.mark.parametrize("name", ODD)
-def test_a_backup_is_read_whatever_was_made_of_its_file(
+def test_a_renamed_compressed_or_repacked_backup_is_read(
     name: str, backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     odd = tmp_path / "odd" / name
@@ -95,7 +95,7 @@ def test_a_backup_is_read_whatever_was_made_of_its_file(
     assert (data / "identity.json").exists()
 
 
-def test_those_at_an_address_are_listed_and_read_as_well(
+def test_compressed_backups_in_an_object_store_are_listed_and_read(
     backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = fsspec.filesystem("memory")
@@ -149,7 +149,7 @@ def test_of_two_backups_in_an_archive_one_has_to_be_chosen(backup: Path, tmp_pat
         open_bundle(tmp_path / "all.zip")
 
 
-def test_a_list_names_what_was_meant_to_be_a_backup(
+def test_list_warns_only_about_broken_files_named_like_backups(
     backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "broken.tar.gz").write_bytes(cut(backup.read_bytes())[:40])
@@ -198,7 +198,7 @@ def test_the_text_of_a_restore_has_the_digest_to_compare(
 
 
 async def test_a_backup_whose_history_is_empty_arrives_whole(tmp_path: Path) -> None:
-    """The first one that a new user takes."""
+    """The first backup that a new user takes has an empty history."""
     async with local_node() as url, Client(url) as client:
         await client.backups.save(tmp_path / "first.tar", history=True)
     with open_bundle(tmp_path / "first.tar") as bundle:

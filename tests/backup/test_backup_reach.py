@@ -1,4 +1,4 @@
-"""How far the kept log leads, in times that people read, and that its missing end is noticed."""
+"""Tests that verify and restore report how far the archived log reaches, and notice a lost end."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cluster.backup.object_store import BackupUploader, Store
 
 @pytest.fixture
 def backup_folder(tmp_path: Path) -> BackupFolder:
-    """Backups of entries 30 and 80, log from 10 to 90; an entry a second."""
+    """Has backups at indexes 30 and 80, and log from 10 to 90 with one entry per second."""
     backup_folder = BackupFolder(tmp_path, CLUSTER.hex())
     backup_folder.folder.mkdir()
     for number in (3, 8):
@@ -38,7 +38,7 @@ def restored(*arguments: object, data: Path) -> int:
     return main(["restore", *map(str, arguments), "--", *FLAGS, "--data", str(data)])
 
 
-def test_a_restore_does_not_end_before_a_backup_beside_the_log(
+def test_a_restore_fails_if_the_log_ends_before_a_newer_backup(
     backup_folder: BackupFolder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     old, new = (full.path for full in backup_folder.full_backups())
@@ -66,16 +66,16 @@ def test_a_gap_in_the_log_names_the_backup_that_leads_beyond_it(
     assert f"from a newer backup, {new}" in told
 
 
-def test_a_backup_that_knows_no_more_than_the_log_is_no_reason_to_refuse(
+def test_a_later_backup_with_the_same_state_does_not_block_a_restore(
     backup_folder: BackupFolder, tmp_path: Path
 ) -> None:
-    """Its place in the log may be that of an entry that changed nothing here."""
+    """The backup's index may belong to a log entry that did not change the state."""
     old = backup_folder.full_backups()[0].path
     write_backup(backup_folder.path_for(93, 9_000), replayed(9), 93)
     assert restored(old, "--log", backup_folder.folder, data=tmp_path / "data") == 0
 
 
-def test_another_clusters_backup_beside_the_log_is_no_reason_either(
+def test_another_clusters_backup_does_not_block_a_restore(
     backup_folder: BackupFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = backup_folder.full_backups()[0].path
@@ -124,7 +124,7 @@ def test_verify_says_how_far_the_log_leads(
 def test_verify_notices_a_missing_end(
     backup_folder: BackupFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The backup is good all the same; whoever asks for the log, too, is told by the exit code."""
+    """The backup itself is valid, so verify fails only if `--log` asks for the log too."""
     old = backup_folder.full_backups()[0].path
     lose_the_end(backup_folder)
     assert main(["verify", str(old)]) == 0
@@ -152,7 +152,7 @@ def address(backup_folder: BackupFolder) -> Iterator[str]:
     fsspec.filesystem("memory").store.clear()
 
 
-def test_all_of_it_holds_for_addresses(
+def test_verify_and_restore_work_the_same_in_an_object_store(
     address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     names = sorted(Store(address).sizes())

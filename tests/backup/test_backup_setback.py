@@ -1,4 +1,4 @@
-"""Kept log of a cluster whose time ran ahead for a while and was set back."""
+"""Tests point-in-time replay for a cluster whose time ran ahead and was then set back."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cluster.machine.state import State
 JOB = SubmitJobs([JobGroup(JobSpec("task"), [b"x"])])
 RIGHT = [Batch(3, 1_000, [JOB]), Batch(3, 2_000, [JOB])]
 WRONG = [Batch(3, 900_000, [JOB]), Batch(3, 901_000, [SetTimeBack(4_000, 0)])]
-# The last one is of a leader whose clock is a little behind.
+# The last batch comes from a leader whose clock is slightly behind.
 AGAIN = [Batch(3, now_ms, [JOB], 1) for now_ms in (5_000, 6_000, 8_000, 7_900)]
 
 

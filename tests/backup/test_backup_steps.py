@@ -37,7 +37,7 @@ def completion(*job_ids: int) -> c.Batch:
 @pytest.fixture
 async def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Jobs 1 and 2 complete before the snapshot, job 3 while the backup is taken, and job 4 after
-    it. The kept log has the last two."""
+    it. The archived log has the completions of jobs 3 and 4."""
     monkeypatch.setattr("cluster.history.step_journals.PAGE_ROWS", 1)
     state, history = State(), History.open(tmp_path / "h.sqlite", 0, ManualClock(2_000))
     commands = [

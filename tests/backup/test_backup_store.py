@@ -1,4 +1,4 @@
-"""Copies of backups in an object store: what goes there, what leaves, what comes back."""
+"""Tests uploading backups and archived log to an object store, pruning them and fetching them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def keep(log: LogArchiveWriter, *indexes: int) -> None:
 
 
 def firsts(names: Iterable[str]) -> list[str]:
-    """The numbers in the names of objects, without their zeros."""
+    """Returns the two numbers in each object's name without leading zeros, sorted."""
     numbers = ([part.lstrip("0") for part in name.split("-")[1:3]] for name in names)
     return sorted("-".join(each) for each in numbers)
 
@@ -81,14 +81,14 @@ def test_a_file_that_has_grown_and_an_object_that_was_cut_off_are_sent_again(
     assert firsts(store.sizes()) == ["5-5000.tar", "6-6", "6-7"]
 
 
-def test_a_life_after_another_sends_what_was_left_behind(store: Store, tmp_path: Path) -> None:
+def test_log_files_of_earlier_processes_are_uploaded(store: Store, tmp_path: Path) -> None:
     keep(LogArchiveWriter(tmp_path), 1, 2)
     keep(LogArchiveWriter(tmp_path), 2, 3)
     BackupUploader(store).send(tmp_path)
     assert firsts(store.sizes()) == ["1-2", "2-3"]
 
 
-def test_old_ones_leave_the_store_and_the_folder_with_the_log_that_only_they_need(
+def test_pruning_removes_old_backups_and_the_log_that_only_they_need(
     store: Store, tmp_path: Path
 ) -> None:
     backup_folder, copies = BackupFolder(tmp_path, "c1"), BackupUploader(store)
@@ -108,8 +108,8 @@ def test_old_ones_leave_the_store_and_the_folder_with_the_log_that_only_they_nee
     assert len(store.sizes()) == 4
 
 
-def test_nobody_else_reads_what_is_in_a_folder_or_goes_to_another(tmp_path: Path) -> None:
-    """Payloads are in it."""
+def test_backups_and_their_local_copies_are_private_to_the_owner(tmp_path: Path) -> None:
+    """Backups contain payloads."""
     backup_folder = BackupFolder(tmp_path, "c1")
     backup_folder.folder.mkdir()
     path = backup_folder.path_for(5, 5000)
@@ -120,8 +120,8 @@ def test_nobody_else_reads_what_is_in_a_folder_or_goes_to_another(tmp_path: Path
     assert [stat.S_IMODE(each.stat().st_mode) for each in (path, copy)] == [0o600, 0o600]
 
 
-def test_the_mark_in_a_folder_is_replaced_as_a_whole(tmp_path: Path) -> None:
-    """Half a one is nobody's: the cluster would write no more backups."""
+def test_the_owner_file_is_replaced_atomically(tmp_path: Path) -> None:
+    """A partly written owner file would match no cluster, and backups would stop."""
     store = Store(f"file://{tmp_path}/there")
     store.put_mark(b"first")
     path = tmp_path / "there" / OWNER_FILE
@@ -155,7 +155,7 @@ def test_a_write_that_fails_leaves_nothing_and_a_killed_one_is_cleared_away(tmp_
 
 
 class Sftp(MemoryFileSystem):  # type: ignore[misc]
-    """Its files grow where they are. The connection breaks in the middle of the first one."""
+    """A fake SFTP server that writes files in place, and breaks off in the first upload."""
 
     protocol = ("sftp", "ssh")
     cachable = False
@@ -170,7 +170,7 @@ class Sftp(MemoryFileSystem):  # type: ignore[misc]
 
 
 class OldSftp(Sftp):
-    """A server that renames to free names only."""
+    """An SFTP server that cannot rename onto an existing file."""
 
     breaks = False
 
@@ -201,7 +201,7 @@ def test_a_server_that_renames_to_free_names_only_is_enough(
 def test_half_an_upload_is_no_backup(
     kind: str, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With one backup to keep, the last good one would go for it."""
+    """With only one backup to keep, pruning would otherwise delete the last good one."""
     backup_folder = BackupFolder(tmp_path, "c1")
     full(backup_folder, 5)
     if kind == "file":
@@ -213,7 +213,7 @@ def test_half_an_upload_is_no_backup(
         store = Store(ADDRESS)
     full(backup_folder, 6)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (3, limits[1]))  # as a disk that is full
+    resource.setrlimit(resource.RLIMIT_FSIZE, (3, limits[1]))  # simulates a full disk
     try:
         with pytest.raises(OSError):
             BackupUploader(store).send(backup_folder.folder)
@@ -230,7 +230,7 @@ def test_a_backup_that_is_finished_meanwhile_breaks_no_sending(
     store: Store, tmp_path: Path
 ) -> None:
     full(BackupFolder(tmp_path, "c1"), 5)
-    (tmp_path / "c1" / temporary_name("full-6.tar")).symlink_to("moved")  # listed, and gone
+    (tmp_path / "c1" / temporary_name("full-6.tar")).symlink_to("moved")  # listed, but gone
     BackupUploader(store).send(tmp_path / "c1")
     assert firsts(store.sizes()) == ["5-5000.tar"]
 
@@ -238,7 +238,7 @@ def test_a_backup_that_is_finished_meanwhile_breaks_no_sending(
 def test_what_another_node_clears_away_meanwhile_breaks_no_sending(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nodes share the folder, and any of them removes what nobody needs."""
+    """Nodes share the folder, and any of them may prune it."""
     backup_folder, put, read = BackupFolder(tmp_path, "c1"), store.put, store_module.last_index
     backup_folder.folder.mkdir()
     for index in (5, 6, 7):
@@ -262,7 +262,7 @@ def test_what_another_node_clears_away_meanwhile_breaks_no_sending(
     assert copies.sent_total == 2
 
 
-def test_what_a_killed_upload_left_goes_with_what_is_old(store: Store, tmp_path: Path) -> None:
+def test_pruning_removes_old_partial_uploads(store: Store, tmp_path: Path) -> None:
     backup_folder = BackupFolder(tmp_path, "c1")
     full(backup_folder, 6)
     for index in (5, 7):

@@ -1,4 +1,4 @@
-"""Backups whose parts fill their last block of the tar, as one in 512 does: nothing pads them."""
+"""Tests a backup's tar stream, above all for parts that end on a block boundary (1 in 512)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def pieces(sizes: dict[str, int]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("size", [0, 511, 512, 513, 1024])
-def test_no_piece_is_empty_as_that_means_the_end(size: int, tmp_path: Path) -> None:
+def test_no_chunk_is_empty_as_that_would_end_the_stream(size: int, tmp_path: Path) -> None:
     found = pieces({STATE: size, HISTORY: size})
     assert all(found)
     assert found[-1] == END_OF_ARCHIVE
@@ -49,7 +49,7 @@ def test_the_part_in_which_a_copy_was_cut_off_is_named(
 def test_what_an_earlier_release_sent_without_its_end_is_read(
     size: int, is_read: bool, tmp_path: Path
 ) -> None:
-    """It ended where there was nothing to pad. A copy that stopped anywhere else is cut off."""
+    """An earlier release stopped at a part that needed no padding. Any other end is a cut."""
     (tmp_path / "b.tar").write_bytes(b"".join(pieces({STATE: size}))[: -len(END_OF_ARCHIVE)])
     with open_bundle(tmp_path / "b.tar") as bundle:
         if is_read:

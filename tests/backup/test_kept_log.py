@@ -1,4 +1,4 @@
-"""The log that is kept beside backups: where it leads, and what it must not lead over."""
+"""Tests replaying and pruning the archived log, and that a replay never skips gaps or damage."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.state import State
 
-MARK_BYTES = 28  # behind each append: what was durable by then
+MARK_BYTES = 28  # a mark after each append records how much was durable
 
 
 def test_kept_log_leads_from_a_backup_to_any_later_entry_or_time(tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ def test_only_files_that_lead_beyond_the_backup_are_read(tmp_path: Path) -> None
     assert len(files_after(archived_log_files(tmp_path), 69)) == 1
 
 
-def test_the_shelf_keeps_the_newest_and_the_log_that_they_need(tmp_path: Path) -> None:
+def test_pruning_keeps_the_newest_backups_and_the_log_they_need(tmp_path: Path) -> None:
     backup_folder = BackupFolder(tmp_path, CLUSTER.hex())
     backup_folder.folder.mkdir()
     for index in (20, 50, 80):
@@ -130,7 +130,7 @@ def test_entries_whose_file_failed_are_kept_in_another_one(
     assert replayed_to(State(), 0, ReplayTarget(tmp_path)) == (1, 10)
 
 
-def test_a_dead_lifes_last_file_goes_and_a_living_one_begins_anew(tmp_path: Path) -> None:
+def test_an_idle_log_file_is_pruned_and_its_writer_starts_a_new_one(tmp_path: Path) -> None:
     backup_folder = BackupFolder(tmp_path, CLUSTER.hex())
     backup_folder.folder.mkdir()
     backup_folder.path_for(50, 1_000).write_bytes(b"")

@@ -1,4 +1,4 @@
-"""Kept log after a loss of power in the middle of an append."""
+"""Tests the archived log after a power loss in the middle of an append."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def lose_power(file: int) -> None:
 def test_an_append_that_lost_power_in_its_middle_is_no_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its sectors reach the disk in any order: whole entries stand behind a hole."""
+    """Sectors reach the disk in any order, so complete entries may follow a hole."""
     state, log, entries = State(), LogArchiveWriter(tmp_path, NODE_A), []
     for number, batch in enumerate(batches(40), 1):
         apply(state, batch)
@@ -42,8 +42,8 @@ def test_an_append_that_lost_power_in_its_middle_is_no_damage(
     assert count == last - 5
 
 
-def test_damage_to_what_was_durable_is_told_from_it(tmp_path: Path) -> None:
-    """Also in the last append, and if whole sectors are gone."""
+def test_damage_to_synced_entries_is_not_taken_for_a_torn_write(tmp_path: Path) -> None:
+    """This holds for zeroed sectors too, and in the last append."""
     for number in (1, 2):
         keep(tmp_path / f"{number}", NODE_A, 1, 20 * number)
         (file,) = archived_log_files(tmp_path / f"{number}")

@@ -41,12 +41,12 @@ AT_WORK: ContextVar[Node | None] = ContextVar("AT_WORK", default=None)
 
 
 class FrameCounter:
-    """WebSocket frames and their bytes, by who sends them."""
+    """Counts WebSocket frames and their bytes by sender, and the leader's Raft heartbeats."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.frames: Counter[str] = Counter()
         self.bytes: Counter[str] = Counter()
-        self.heartbeats = 0  # of leaders
+        self.heartbeats = 0
         heartbeat_due = Core.heartbeat_due
 
         def beat(core: Core) -> None:
@@ -69,7 +69,7 @@ class FrameCounter:
 
 
 class StepsOf(Steps):
-    """Of one node among those of this process."""
+    """Counts the instructions of one of the nodes in this process."""
 
     def __init__(self, node: Node) -> None:
         super().__init__()
@@ -92,7 +92,7 @@ class UnwatchedWorker(Worker):
 
 
 class Rig:
-    """The leader is `nodes[0]` or not; `leader` tells."""
+    """Runs jobs on the three nodes. Any of them may be the leader, so use `leader`."""
 
     def __init__(
         self, nodes: list[Node], session: aiohttp.ClientSession, clock: StoppedClock
@@ -117,14 +117,14 @@ class Rig:
         self._applied.set()
 
     async def run(self, jobs: int) -> None:
-        """One batch, until it is completed on every node and written into every history."""
+        """Submits one batch, and waits until every node has completed it and stored its history."""
         await self._submit(jobs)
         await self._completed()
         await self._settled()
 
     async def run_one(self, node: Node) -> StepsOf:
-        """What a lone job costs one of the nodes, from its request until all know of its end. It is
-        submitted as the SDK does, with a key of its own."""
+        """Counts the instructions of `node` for a single job, from the request until all nodes know
+        that it ended. Like the SDK, the request has its own idempotency key."""
         with (steps := StepsOf(node)).counting():
             await self._submit(1, {"Idempotency-Key": os.urandom(16).hex()})
             # The job ends in a later millisecond than it began. Otherwise the timer wheel would not
@@ -151,11 +151,11 @@ class Rig:
         for node in self.nodes:
             await node.history.flushed(node.raft.applied_index)
         url = f"http://{self.leader.settings.http}/livez"
-        async with aiohttp.request("GET", url) as answer:  # what was sent last has left
-            await answer.read()  # by a connection of its own, as clients keep one for jobs alone
+        async with aiohttp.request("GET", url) as answer:  # lets the last frames leave
+            await answer.read()  # on a separate connection, as clients reserve one for jobs
 
     def history_bytes(self) -> int:
-        """Of the leader: pages of its file that are in use."""
+        """Returns the size of the leader's history database."""
         path = self.leader.settings.data / "history.sqlite"
         with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
             (pages,) = database.execute("PRAGMA page_count").fetchone()
@@ -166,7 +166,7 @@ class Rig:
         return all(n.raft.state.totals.completed == self._submitted for n in self.nodes)
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Looked at whenever a node has applied something."""
+        """Waits for `condition`, which is checked whenever a node has applied an entry."""
         while not condition():
             self._applied.clear()
             await self._applied.wait()
@@ -184,7 +184,7 @@ def _is_at_rest(nodes: list[Node]) -> bool:
 
 @contextlib.asynccontextmanager
 async def three_nodes(folder: Path) -> AsyncIterator[Rig]:
-    """Heartbeats are rare, so that time is not counted; elections are in time all the same."""
+    """Starts the rig. Heartbeats are rare, to keep counts stable, but elections stay quick."""
     rafts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     with stopped_clock() as clock:
         nodes = [
@@ -213,7 +213,7 @@ async def _running(nodes: list[Node]) -> AsyncIterator[aiohttp.ClientSession]:
     async with contextlib.AsyncExitStack() as stack:
         session = await stack.enter_async_context(aiohttp.ClientSession())
         for node in nodes:
-            AT_WORK.set(node)  # for all that it starts
+            AT_WORK.set(node)  # inherited by the tasks that the node starts
             await node.start()
             AT_WORK.set(None)
             stack.push_async_callback(node.stop)
@@ -229,7 +229,7 @@ async def _running(nodes: list[Node]) -> AsyncIterator[aiohttp.ClientSession]:
 
 @contextlib.contextmanager
 def readings(take: Callable[[], dict[str, float]]) -> Iterator[dict[str, float]]:
-    """What was added to each counter inside the block; filled in at its end."""
+    """Yields a dict that, once the block ends, holds how much each counter grew inside it."""
     added: dict[str, float] = {}
     before = take()
     yield added

@@ -1,9 +1,9 @@
-"""What a job may cost, in counts: bytes, frames, entries, instructions, memory.
+"""The performance budgets of a job, as counts of bytes, frames, entries, instructions and memory.
 
-Counts are the same on a busy machine, so a bound can be tight. Whoever makes something cheaper
-lowers the bound to what is measured then and `margin` above; whoever has to raise one says why in
-the commit. What is measured: one batch of 1,000 no-op jobs of 100 bytes on three nodes with one
-worker, all in one process (`budget_rig`), with Python 3.11.
+Counts are the same on a busy machine, so the limits can be tight. If you make something cheaper,
+lower its budget to the new measurement. If you have to raise a budget, say why in the commit. The
+workload is one batch of 1,000 no-op jobs of 100 bytes, on three nodes with one worker, all in one
+process (`budget_rig`), with Python 3.11.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Budget:
-    """`measured` when it was last set; more than `limit` is a regression."""
+    """`measured` is the value when the budget was set. More than `limit` is a regression."""
 
     measured: float
     limit: float
@@ -24,7 +24,7 @@ def about(measured: float, margin: float = 0.15) -> Budget:
 
 
 def exactly(measured: float) -> Budget:
-    """Of small whole numbers: one more is too much."""
+    """Returns a budget for a small integer, which must not grow at all."""
     return Budget(measured, measured + 0.5)
 
 
@@ -32,7 +32,7 @@ def exactly(measured: float) -> Budget:
 COUNTS = {
     "entries": exactly(2),  # submitted and assigned, completed
     "commands": exactly(3),
-    "entries sent": exactly(2),  # to each follower: once, whatever the acknowledgements do
+    "entries sent": exactly(2),  # to each follower: once, regardless of acknowledgements
     "fsyncs": exactly(2),  # one per entry while nobody else submits
     "fsyncs of followers": exactly(2),
     "frames to followers": about(3),  # entries and commit index; heartbeats do not count
@@ -45,19 +45,19 @@ COUNTS = {
     "history bytes": about(59_800),  # payloads of random digits
 }
 
-# Of a job that comes alone, on three nodes.
+# Per single job, on three nodes.
 LONE = {
     "fsyncs": exactly(2),
-    "turns for what disks have written": exactly(0),  # whoever gave it to them has waited
-    "runs of the leader": exactly(2),  # an entry is committed, twice
-    "runs of a follower": exactly(3),  # an entry, twice, and the last commit index
+    "turns for what disks have written": exactly(0),  # the submitter waited for the write
+    "runs of the leader": exactly(2),  # one for each of the two commits
+    "runs of a follower": exactly(3),  # two entries and the last commit index
     "frames to a follower": exactly(3),
     "frames to the worker": exactly(2),
     "frames of the worker": exactly(1),
 }
 
-# Of the same, executed bytecode instructions, and functions that were called: a lone job finds
-# little of them in the caches of a processor.
+# Executed bytecode instructions and function calls per single job. Calls count because a single job
+# finds little of their code in the CPU's caches.
 LONE_STEPS = {
     "leader": about(21_376, 0.05),
     "leader: consensus": about(8_574, 0.05),
@@ -67,10 +67,10 @@ LONE_STEPS = {
     "follower: functions": about(379, 0.08),
 }
 
-# Of the client library, for a job that is submitted alone.
+# Instructions of the client library for submitting a single job.
 SUBMISSION_STEPS = {"client": about(1_762, 0.05)}
 
-# Of one blocking submission with an API key and a queue limit, and of reading its result.
+# Instructions of one blocking submission with an API key and a queue limit, and of its result.
 ONE_JOB_PER_CALL_STEPS = {
     "producer: submit": about(1_979, 0.05),
     "edge: submit": about(1_022, 0.05),
@@ -78,12 +78,12 @@ ONE_JOB_PER_CALL_STEPS = {
     "edge: result": about(1_215, 0.05),
 }
 
-# Of the worker's event loop, for one of four ordinary jobs that arrive together.
+# Instructions of the worker's event loop for one of four ordinary jobs that arrive together.
 WORKER_STEPS = {"plain": about(817, 0.12), "coroutine": about(724, 0.08)}
 
-# Of 100 functions that save 20 steps each, side by side.
+# For 100 concurrent durable functions that save 20 steps each.
 SAVED = {
-    "entries": about(22),  # the submission, one for each step of all of them, their ends
+    "entries": about(22),  # the submission, one shared entry per step, the completions
     "frames to the worker": about(23),
     "frames of the worker": about(22),
 }
@@ -136,7 +136,7 @@ STEPS = {
     "worker: save a step, of 100 functions side by side": about(1370.1),
 }
 
-# Of one replica: the state, ready queues and metrics.
+# Memory of one replica: the state, ready queues and metrics.
 MEMORY = {
     "bytes per pending job": about(100.9),
     "bytes per running job": about(101.3),

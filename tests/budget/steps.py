@@ -1,8 +1,8 @@
-"""Counts executed bytecode instructions: what a step costs, without a clock.
+"""Counts executed bytecode instructions, to measure the cost of code without a clock.
 
-Unlike time, the count is the same on a busy machine, as long as what is counted does not look at a
-clock itself (see `tests.stopped_clock`). It leaves out what C code does, and differs between
-releases of Python. Turns of the event loop do not count: how many there are depends on the moment.
+Unlike time, the count is the same on a busy machine, as long as the counted code reads no clock
+(see `tests.stopped_clock`). It leaves out C code, and differs between releases of Python. The event
+loop's own code is not counted, because the number of its iterations depends on timing.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from types import CodeType, FrameType
 from typing import Any
 
 LOOP = {"asyncio.base_events", "asyncio.events", "asyncio.selector_events", "selectors"}
-LOOP |= {"_weakrefset"}  # all tasks of this process, when a loop ends
+LOOP |= {"_weakrefset"}  # iterates over all tasks of the process when a loop ends
 
 
 class Steps:
-    """Of this thread, inside `counting()`; frames that were entered before do not count."""
+    """Counts this thread's instructions inside `counting()`, except in frames entered earlier."""
 
     def __init__(self) -> None:
         # The keys are ids, because a code object computes its hash anew for each lookup.
         self._codes: dict[int, CodeType] = {}
         self._counts: defaultdict[int, int] = defaultdict(int)
-        self.functions = 0  # that were called
+        self.functions = 0  # the number of function calls
 
     @property
     def _by_code(self) -> Counter[CodeType]:
@@ -41,14 +41,14 @@ class Steps:
         return self._by_code.total()
 
     def dearest(self, count: int = 5) -> list[tuple[str, int]]:
-        """The functions that took the most."""
+        """Returns the `count` functions that executed the most instructions."""
         return [
             (f"{Path(code.co_filename).name}:{code.co_qualname}", steps)
             for code, steps in self._by_code.most_common(count)
         ]
 
     def within(self, *folders: str) -> int:
-        """Those of functions whose file lies there."""
+        """Returns the instructions executed in files whose path contains one of `folders`."""
         return sum(
             steps
             for code, steps in self._by_code.items()
@@ -57,7 +57,7 @@ class Steps:
 
     @contextlib.contextmanager
     def counting(self) -> Iterator[None]:
-        """The collector rests meanwhile: it would run the finalizers of what others have left."""
+        """Counts inside the block. The garbage collector is off, or finalizers would be counted."""
         before, collects = sys.gettrace(), gc.isenabled()
         gc.disable()
         sys.settrace(self._enter)

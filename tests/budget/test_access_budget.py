@@ -1,4 +1,4 @@
-"""What a submission costs beside another one: with access keys, and under a request key."""
+"""Tests how much API keys, idempotency keys and declared options add to a submission's cost."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def measured(
     is_repeatable: bool = False,
     options: bytes = b"",
 ) -> float:
-    """Instructions of the node and its client together."""
+    """Returns the instructions that the node and its client execute for five submissions."""
     node = ScriptedNode(folder)
     runner = web.AppRunner(node.app, access_log=None)
     await runner.setup()

@@ -1,5 +1,4 @@
-"""What no process loads before somebody uses it: it would take memory on every machine, and time at
-every start."""
+"""Tests that idle nodes and workers import no optional modules, which cost memory and time."""
 
 from __future__ import annotations
 
@@ -32,10 +31,11 @@ LAZY_IN_WORKERS = {
     ),
     *(f"quorate.clients.resources.{name}" for name in ("access", "alerts", "debug", "templates")),
 }
-# Modules of our own, each some 30 KiB. Before one more is loaded by everybody: who needs it?
+# Limits on our own modules, about 30 KiB each. Before raising one, consider a lazy import.
 NODE_MODULES_MAX, WORKER_MODULES_MAX = 656, 204
 CERTIFICATES = "certificates of the system"
-# Each abstract class remembers whom it was asked about, and aiohttp's errors are 60 of them.
+# Each abstract base class caches the types it was checked against, and aiohttp has 60 error
+# classes.
 ASKED = "what is no response"
 ASKED_MAX = 10
 PROGRAM = """
@@ -57,7 +57,7 @@ runpy.run_module({module!r}, run_name="__main__")
 
 
 def program(folder: Path, module: str) -> tuple[Path, Path]:
-    """Runs the module, and where it tells at its end what is loaded."""
+    """Writes a script that runs `module` and lists its imports at exit. Returns both paths."""
     script, told = folder / f"run_{module}.py", folder / f"{module}.txt"
     text = PROGRAM.format(
         certificates=CERTIFICATES, asked=ASKED, most=ASKED_MAX, told=str(told), module=module
@@ -101,7 +101,7 @@ def test_the_watchdog_of_a_worker_loads_next_to_nothing() -> None:
 
 
 def test_what_a_node_loads_late_needs_no_package_that_could_be_missing() -> None:
-    """Or the first request would tell of it, in the night, and not the start."""
+    """Otherwise a missing package would fail some later request instead of the start."""
     at_start, later = loaded_by("import cluster.main"), loaded_by("import cluster.api.route_table")
     packages = {name.partition(".")[0] for name in later - at_start}
     assert packages - {*sys.stdlib_module_names, "cluster", "quorate"} == set()

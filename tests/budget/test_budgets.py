@@ -1,4 +1,4 @@
-"""Guards against slow decay: counts of what a job costs, against the table of `budget_table`."""
+"""Tests that the frames, bytes, instructions and memory per job stay within `budget_table`."""
 
 import asyncio
 import gc
@@ -41,7 +41,7 @@ ROUNDS = 5
 
 
 def overruns(measured: dict[str, float], budgets: dict[str, Budget]) -> dict[str, str]:
-    """What costs more than it may."""
+    """Returns a description of each measurement that exceeds its budget."""
     return {
         name: f"{value:,.1f}, budget {budget.limit:,.1f}, {budget.measured:,.1f} when it was set"
         for name, budget in budgets.items()
@@ -50,7 +50,7 @@ def overruns(measured: dict[str, float], budgets: dict[str, Budget]) -> dict[str
 
 
 def cheapest(rounds: list[dict[str, float]]) -> dict[str, float]:
-    """Of each count: heartbeats and timers only ever add."""
+    """Returns the minimum of each count, because heartbeats and timers can only add to it."""
     return {name: min(each.get(name, 0) for each in rounds) for name in rounds[0]}
 
 
@@ -231,7 +231,7 @@ def test_what_grew_is_named() -> None:
 
 
 def test_budgets_are_tight() -> None:
-    """A quarter more is noticed."""
+    """These budgets must catch a growth of more than 25 % (or 0.5, for small values)."""
     for table in (COUNTS, STEPS, MEMORY):
         for name, budget in table.items():
             slack = max(0.25 * budget.measured, 0.5)

@@ -1,4 +1,4 @@
-"""What an operation costs among ten times as many of something: about the same, in instructions."""
+"""Tests that an operation takes about the same instructions with ten times as many objects."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ROUNDS = 3
 
 @contextmanager
 def counted(costs: growth.Costs, what: str, count: int) -> Iterator[None]:
-    """One in three, as counting takes long."""
+    """Counts the instructions of only every third round, because counting is slow."""
     steps, found = Steps(), costs.setdefault(what, [])
     if len(found) % ROUNDS < ROUNDS - 1:
         yield
@@ -56,7 +56,7 @@ def test_ten_times_as_many_cost_an_operation_no_more(
     assert max(ratios.values()) <= MOST, ratios
 
 
-def test_keys_locks_and_dependencies_of_a_few_cost_a_forecast_no_step_for_the_others() -> None:
+def test_a_few_jobs_with_keys_or_locks_do_not_make_a_forecast_visit_all_jobs() -> None:
     def steps_among(count: int) -> int:
         state = state_of(SetControl("queue", "shut", paused=True), jobs("shut", count))
         tell(state, SetLimit("key", "customer", concurrency=1))

@@ -1,5 +1,4 @@
-"""What a job costs that comes alone: turns of each node, also for its disk, and executed
-instructions."""
+"""Tests the budgets of a single job: Raft runs, fsyncs, frames and executed instructions."""
 
 from __future__ import annotations
 
@@ -79,7 +78,7 @@ def test_a_lone_job_takes_no_more_turns_than_its_budget(
 
 
 async def measure_steps(folder: Path) -> tuple[dict[str, float], dict[str, Any]]:
-    """The cheapest of some rounds, and where it went."""
+    """Returns the counts of the cheapest round, and the most expensive functions in it."""
     measured: dict[str, float] = {}
     where: dict[str, Any] = {}
     async with three_nodes(folder) as rig:
@@ -106,7 +105,7 @@ def test_a_lone_job_takes_no_more_instructions_than_its_budget(
 
 
 async def submitted_alone() -> Steps:
-    """What a client does for a job, once it knows the node."""
+    """Counts the instructions of single submissions by a client that is already connected."""
     with stopped_clock() as clock:
         async with (
             clock.stopped_inside(local_node(loop_stall_warn_ms=0)) as url,

@@ -1,4 +1,4 @@
-"""What functions share that save steps side by side: frames, log entries, writes to disks."""
+"""Tests that concurrent durable functions share frames and log entries when they save steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ordinary jobs cost a worker: four arrive at a time, with several arguments and a result."""
+"""Tests a worker's cost for ordinary jobs, which come four at a time with arguments and results."""
 
 from __future__ import annotations
 

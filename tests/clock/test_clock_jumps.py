@@ -1,4 +1,4 @@
-"""A test that fails while the machine's clock jumps is run again, any other failure stands."""
+"""Tests that a test which fails during a clock jump is rerun, and that other failures stand."""
 
 from __future__ import annotations
 

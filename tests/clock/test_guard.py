@@ -1,4 +1,4 @@
-"""Every decision about a wall clock that jumps, as readings and what the node runs at."""
+"""Tests how the clock guard follows, refuses and accepts jumps of the wall clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ START_MS = 1_795_000_000_000
 
 
 class Bench:
-    """A guard with the two clocks it compares; `elapsed` only grows, `wall` is set at will."""
+    """A guard with its two clocks. `elapsed_ms` only grows; `jumped_ms` shifts the wall clock."""
 
     def __init__(self) -> None:
         self.guard = Guard(BOUND_MS)
@@ -32,7 +32,7 @@ class Bench:
         return START_MS + self.elapsed_ms + self.jumped_ms
 
     def off_ms(self) -> int:
-        """How far the guarded time is from the true one."""
+        """Returns how far the guarded time is from the true time."""
         return self.now_ms() - START_MS - self.elapsed_ms
 
     def passes(self, ms: int) -> None:
@@ -41,7 +41,7 @@ class Bench:
     def hears(
         self, *offs_ms: int, voters: int = 3, own_votes: bool = True, ago_ms: int = 0
     ) -> None:
-        """The other clocks, as their distances from the true time, so long ago."""
+        """Reports the peers' clocks as offsets from the true time, sampled `ago_ms` ago."""
         others = tuple(START_MS + off for off in offs_ms)
         votes = Votes(others, voters, own_votes, self.elapsed_ms - ago_ms)
         self.guard.compare_with_peers(self.wall_ms, self.elapsed_ms, votes)
@@ -95,7 +95,7 @@ def test_a_majority_that_agrees_with_the_jump_ends_the_refusal() -> None:
     bench.jumped_ms = HOUR_MS
     bench.hears(0, 0)
     assert bench.off_ms() == 0
-    bench.hears(HOUR_MS + 20, 0)  # with the own one two of three
+    bench.hears(HOUR_MS + 20, 0)  # with this node's clock, two of three agree
     assert bench.off_ms() == HOUR_MS
     assert bench.kinds() == ["refused", "majority"]
 
@@ -184,7 +184,7 @@ def test_what_an_operator_accepted_holds_through_the_next_jump() -> None:
     bench.jumped_ms = 7 * HOUR_MS
     bench.hears(0, 0)
     assert bench.off_ms() == HOUR_MS
-    bench.jumped_ms = 0  # back among the majority: there is nothing left to hold
+    bench.jumped_ms = 0  # back with the majority, so the override ends
     bench.hears(0, 0)
     assert bench.off_ms() == 0
     assert not bench.guard.is_accepted
@@ -217,14 +217,14 @@ def test_a_change_tells_how_far_time_moved() -> None:
         (0, (50,), 3, True, None),
         (0, (50, 55), 3, True, 50),
         (0, (50, 70), 3, True, None),
-        (0, (8, 16), 3, True, 0),  # both pairs agree: the one with the own clock counts
+        (0, (8, 16), 3, True, 0),  # both pairs agree: the pair with the node's own clock wins
         (0, (50, 51, 52), 5, True, 51),
         (0, (50, 51), 5, True, None),
         (0, (0,), 2, False, None),  # a learner's own clock has no vote
         (0, (7, 8), 3, False, 7),
     ],
 )
-def test_who_agrees(
+def test_agreement_finds_the_time_of_a_majority(
     own: int, others: tuple[int, ...], voters: int, own_votes: bool, expected: int | None
 ) -> None:
     assert agreement(own, Votes(others, voters, own_votes), 10) == expected
@@ -246,7 +246,7 @@ def test_an_agreement_is_near_more_than_half_of_the_voters(
 
 
 @given(st.lists(st.tuples(st.integers(0, 5_000), st.integers(-HOUR_MS, HOUR_MS)), max_size=30))
-def test_without_the_others_no_look_ever_moves_time_by_more_than_the_bound(
+def test_without_peers_no_reading_moves_time_by_more_than_the_bound(
     steps: list[tuple[int, int]],
 ) -> None:
     bench = Bench()
@@ -258,7 +258,7 @@ def test_without_the_others_no_look_ever_moves_time_by_more_than_the_bound(
         before_ms = bench.off_ms()
 
 
-# The clock around it.
+# GuardedClock, which wraps the guard.
 
 
 def test_a_guarded_clock_refuses_what_the_machine_says() -> None:
@@ -290,7 +290,7 @@ def test_a_process_that_is_paused_between_two_readings_sees_no_jump() -> None:
     def elapsed_ms() -> int:
         nonlocal pause_ms
         now_ms = machine.monotonic_ms()
-        machine.advance(pause_ms)  # after this look, before the next
+        machine.advance(pause_ms)  # after this reading, before the next
         pause_ms = 0
         return now_ms
 

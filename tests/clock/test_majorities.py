@@ -1,8 +1,8 @@
-"""Several nodes that sample each other while some clocks lie: those in the majority are kept right.
+"""Tests that nodes which sample each other's clocks stay right while a minority is wrong.
 
-A majority that agrees shares a clock with every other majority. So while more than half of the
-clocks are right, the time that a node took from a majority is at most one bound off, and what it
-follows by itself at most one more, whatever the other clocks do.
+Any two majorities share a clock. So while more than half of the clocks are right, a time that a
+node took from a majority is off by at most one bound. The small steps that the node follows by
+itself add at most one more, whatever the other clocks do.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ START_MS = 1_795_000_000_000
 
 
 class Machine:
-    """A node with its own clocks, which began somewhere; `error_ms` is that of the wall clock."""
+    """A node with its own clocks and a random boot time. `error_ms` is its wall clock's error."""
 
     def __init__(self, node_id: str, rng: Random, ids: tuple[str, ...]) -> None:
         self.id = node_id
@@ -64,7 +64,7 @@ class Machine:
 
 
 def lie(machine: Machine, rng: Random) -> None:
-    """A wrong clock's next move: a jump, a small step, or the truth for a change."""
+    """Changes a faulty clock at random: by a jump, by a small step, or back to the right time."""
     hour_ms = 3_600_000
     machine.set_error(
         rng.choice(
@@ -80,7 +80,7 @@ def lie(machine: Machine, rng: Random) -> None:
 
 
 def second(machines: list[Machine], liars: list[Machine], rng: Random) -> int:
-    """A second passes; the largest error of a node for whom a majority vouched once."""
+    """Simulates a second. Returns the largest error among nodes that a majority has confirmed."""
     for machine in machines:
         machine.passes(1_000)
         if machine not in liars:
@@ -98,7 +98,7 @@ def second(machines: list[Machine], liars: list[Machine], rng: Random) -> int:
 
 
 def settle(machines: list[Machine]) -> None:
-    """All clocks are right from now on, and everybody knows."""
+    """Corrects all clocks, and lets every node sample all others."""
     for machine in machines:
         machine.set_error(0)
     for machine in machines:

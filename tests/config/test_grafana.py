@@ -1,4 +1,4 @@
-"""The board of Grafana that comes with the product asks for nothing that no node tells."""
+"""Tests that the bundled Grafana dashboard queries only metrics that a node exports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WORDS = {"by", "le"}
 
 
 def asked_for(expression: str) -> set[str]:
-    """What stands neither in brackets nor before them."""
+    """Returns the metric names in a PromQL expression, without labels, ranges and functions."""
     bare = re.sub(r"by \([^)]*\)|\{[^}]*\}|\[[^]]*\]", "", expression)
     return set(re.findall(r"\b[a-z_]+\b(?!\s*\()", bare)) - WORDS
 

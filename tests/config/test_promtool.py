@@ -1,4 +1,4 @@
-"""Prometheus' own checks of what a node exports and of the rules that come with the product."""
+"""Checks a node's metrics and the bundled alert rules with Prometheus's `promtool`."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from quorate.testing import local_node
 ROOT = Path(__file__).parents[2]
 RULES = ROOT / "config" / "prometheus" / "quorate.rules.yml"
 FIRING = Path(__file__).with_name("quorate.rules.test.yml")
-# Dashboards have these names; what is added since has to be without complaint.
+# Dashboards rely on these names, so they may break the naming rules. New metrics may not.
 KEPT = {
     *("active_workers_total", "dead_letters_total", "jobs_pending_total", "jobs_running_total"),
     *(f"quorate_raft_{what}_p{n}_ms" for what in ("commit", "fsync") for n in (50, 99)),
     "quorate_raft_stall_max_ms",
 }
-# Nodes have these only with backups and with TLS.
+# Nodes export these only with backups, TLS or a standby region.
 OPTIONAL = {
     *("backup_failing_seconds", "quorate_raft_tls_days_left"),
     *("quorate_standby_lag_seconds", "quorate_standby_lease_expired"),
@@ -41,7 +41,7 @@ def alerts() -> list[dict[str, str]]:
 
 
 def named_metrics(expression: str) -> set[str]:
-    """But for `up`, which Prometheus makes itself."""
+    """Returns the metric names in a PromQL expression, except `up`, which Prometheus adds."""
     bare = re.sub(r"by \([^)]*\)|\{[^}]*\}|\[[^]]*\]", "", expression)
     return set(re.findall(r"[a-z_]+\b(?!\s*\()", bare)) - {"up", "by", "or", "and"}
 

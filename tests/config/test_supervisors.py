@@ -1,4 +1,4 @@
-"""The files for supervisors: what they set exists, and they wait as long as an end may take."""
+"""Tests that the systemd, Compose and Kubernetes files are valid and allow enough time to stop."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def node_needs(settings: Settings) -> float:
 
 
 def worker_needs(words: list[str]) -> float:
-    """The command line is checked on the way."""
+    """Returns the seconds that this worker command needs to stop. Parsing also validates it."""
     grace = build_parser().parse_args(words).grace_seconds
     return (DEFAULT_GRACE_SECONDS if grace is None else grace) + SHUTDOWN_SECONDS + LAST_SECONDS
 
@@ -59,8 +59,8 @@ def test_units_wait_long_enough(unit: Path) -> None:
     assert needs < float(values["TimeoutStopSec"])
 
 
-def test_the_node_of_systemd_reaches_what_the_file_for_production_names() -> None:
-    """All but these places is read-only to it, and nothing is there that only root may read."""
+def test_the_systemd_node_can_access_the_paths_in_production_toml() -> None:
+    """The unit can write only to these folders, and needs no file that only root may read."""
     unit = (CONFIG / "systemd" / "quorate-node.service").read_text()
     values = dict(re.findall(r"^(\w+)=(.*)$", unit, re.MULTILINE))
     named = re.findall(r'^#? ?(\w+) = "(/[^"]+)"', (CONFIG / "production.toml").read_text(), re.M)

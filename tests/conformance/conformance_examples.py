@@ -1,7 +1,7 @@
 """A request that succeeds for every route of the OpenAPI document.
 
 A route without an entry in `EXAMPLES` gets its body from `route_bodies`, or else the smallest one
-that its schema allows. What its path names is made first: see `_subject_of`.
+that its schema allows. The resource that its path names is created first: see `_subject_of`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def document() -> dict[str, Any]:
 
 
 def routes(*methods: str) -> list[str]:
-    """Such as `POST /v1/jobs`."""
+    """Returns the routes that have one of these methods, such as `POST /v1/jobs`."""
     paths = document()["paths"]
     return [f"{m} {path}" for path in paths for m in methods if m.lower() in paths[path]]
 
@@ -57,7 +57,7 @@ def is_for_tenants(route: str) -> bool:
     return row.need.is_open or admin._replace(tenant="t", prefix="t.").may(row.need)
 
 
-# -- the things that requests are about ----------------------------------------------------------
+# -- the resources that requests refer to --------------------------------------------------------
 
 
 async def nothing(caller: Caller) -> Names:
@@ -114,7 +114,7 @@ async def failed_workflow(caller: Caller) -> Names:
 
 async def question(caller: Caller) -> Names:
     names = await running_job(caller)
-    to = (await stored("/v1/channels/{name}")(caller))["name"]  # without one it has no link
+    to = (await stored("/v1/channels/{name}")(caller))["name"]  # only a channel gives it a link
     move = _filled(MOVE | {"kind": "wait", "wait": 1, "question": QUESTION | {"to": to}}, names)
     moved = await caller.must("POST", "/v1/steps", {"moves": [move]})
     assert not moved["moves"][0].get("code"), moved
@@ -218,7 +218,7 @@ async def declared_task(caller: Caller) -> Names:
 
 
 def stored(path: str) -> Subject:
-    """What a PUT of this path makes."""
+    """Returns a subject that creates its resource with a PUT to `path`."""
 
     async def make(caller: Caller) -> Names:
         request = await prepared(f"PUT {path}", caller)
@@ -236,8 +236,8 @@ BY_PLACEHOLDER: dict[str, Subject] = {
 
 
 def _subject_of(route: str) -> Subject:
-    """What a route is about, by the placeholders of its path. A resource that is stored by name
-    needs no entry anywhere: it is made by its own PUT."""
+    """Returns the function that creates a route's resource, chosen by the path's placeholders. A
+    resource that is stored by name needs no entry, because its own PUT creates it."""
     path = route.split()[1]
     for placeholder, subject in BY_PLACEHOLDER.items():
         if f"{{{placeholder}}}" in path:
@@ -252,7 +252,7 @@ def _subject_of(route: str) -> Subject:
 
 
 class Example(NamedTuple):
-    """`variants` are further bodies, with parts that the schema alone does not lead to."""
+    """A request for one route. `variants` are further bodies that the schema cannot suggest."""
 
     subject: Subject | None = None
     body: Any = None
@@ -398,7 +398,7 @@ def bodies(route: str) -> list[Any]:
 
 
 async def prepared(route: str, owner: Caller, body: Any = None) -> Prepared:
-    """`owner` makes the subject. Without a `body` it is the one of the example."""
+    """Creates the route's subject as `owner` and builds the request, by default the example."""
     method, path = route.split()
     example = EXAMPLES.get(route, Example())
     names = {name: owner.new_name() for name in ("name", *re.findall(r"\{(\w+)\}", path))}
@@ -422,7 +422,7 @@ async def use_everything(caller: Caller) -> list[Prepared]:
 
 
 def succeeded(answer: Answer) -> bool:
-    """Also for routes that answer 200 with a refusal for each item."""
+    """Returns whether a request succeeded. Some routes answer 200 with an error for each item."""
     return answer.status < 300 and not re.search(rb'"code":"\w', answer.raw)
 
 
@@ -477,8 +477,8 @@ class TextField(NamedTuple):
 
 
 def text_fields(route: str, text: str) -> Iterator[TextField]:
-    """Each body of the route with this text in one of the places where its schema, or free-form
-    JSON in the example, takes text. Optional objects are added, two levels deep."""
+    """Yields the route's bodies with `text` in one place each where the schema, or free-form JSON
+    in the example, accepts text. Optional objects are added, two levels deep."""
     seen = set()
     for body in bodies(route):
         for pointer, changed in _with_text(body_schema(route) or {}, body, text, 2):
@@ -517,7 +517,7 @@ def _with_text(
 
 
 def _with_text_in_json(value: Any, text: str) -> Iterator[tuple[Pointer, Any]]:
-    """For free-form JSON, where only the example shows what has a meaning."""
+    """Puts `text` into free-form JSON, where only the example shows which fields matter."""
     if value and isinstance(value, dict):
         for name in value:
             for pointer, changed in _with_text_in_json(value[name], text):

@@ -27,7 +27,7 @@ ENCRYPTION_KEYS = f"{'ab' * 32}\n{ENCRYPTED}={'cd' * 32}\n"
 
 
 class ShortLogNode(Node):
-    """Keeps hardly any log behind a snapshot, so that a new member has to install that."""
+    """Keeps hardly any log behind a snapshot, so a new member has to install the snapshot."""
 
     def _consensus_config(self, support: LevelSupport = OWN_SUPPORT) -> ConsensusConfig:
         return replace(super()._consensus_config(support), trailing_entries=1)
@@ -74,7 +74,7 @@ class Caller:
 
 
 class Site:
-    """`node` is the one that requests go to. `admin` belongs to no tenant."""
+    """The cluster under test. Requests go to `node`, and `admin` belongs to no tenant."""
 
     node: Node
     admin: Caller
@@ -90,7 +90,7 @@ class Site:
         return f"http://{self.node.settings.http}"
 
     def settings(self, name: str, **more: Any) -> Settings:
-        """For another node, with its data in the folder `name`."""
+        """Returns the settings of another node, with its data in the folder `name`."""
         usual = {
             "http": f"127.0.0.1:{free_port()}",
             "listen": f"127.0.0.1:{free_port()}",
@@ -159,7 +159,7 @@ async def _accept(request: web.BaseRequest) -> web.Response:
 
 @asynccontextmanager
 async def running_site(folder: Path) -> AsyncIterator[Site]:
-    """One node that asks for keys."""
+    """Runs a site of one node that requires API keys."""
     async with AsyncExitStack() as stack:
         site = Site(folder, await stack.enter_async_context(aiohttp.ClientSession()), stack)
         receiver = await stack.enter_async_context(RawTestServer(_accept))

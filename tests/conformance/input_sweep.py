@@ -1,4 +1,4 @@
-"""Sends the variants of every site of a route to a node, and reports what goes wrong."""
+"""Sends every variant of every site (place in a request) of a route, and reports the faults."""
 
 from __future__ import annotations
 
@@ -231,7 +231,7 @@ class Sweep:
                     yield f"{site.pointer} of {AMPLIFIERS[route.name]}", variant, draft
 
     def _parameter_variants(self, schema: Schema, place: str) -> Iterator[Variant]:
-        """As they are written into the request."""
+        """Yields the variants of a parameter, encoded as they appear in the request."""
         for each in self._schemas.alternatives(schema):
             kind = each.get("type")
             if kind == "array":

@@ -176,7 +176,7 @@ class Schemas:
         field: str,
         outer: tuple[str, ...],
     ) -> Iterator[Site]:
-        """Of an object whose names the user chooses."""
+        """Yields the sites of an object whose keys the user chooses."""
         values = schema.get("additionalProperties") or {}
         base = valid[0] or {"a": self.examples(values)[0]}
         first = next(iter(base))

@@ -1,8 +1,8 @@
-"""Work in progress continues to its end after a restart, a snapshot install, a new member, a
-restore and a split.
+"""Tests that work in progress finishes after a restart, a snapshot install, a new member, a restore
+and a split.
 
-Each kind of work begins, stands still while the cluster is disturbed, and then has to finish on the
-node that leads afterwards. Together the kinds must have rows in every replicated table.
+Each kind of work begins, waits while the cluster is disturbed, and then has to finish on the node
+that leads afterwards. Together the kinds must have rows in every replicated table.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ async def output(caller: Caller, job_id: str) -> Any:
 
 
 async def taken_by_hand(caller: Caller, name: str, queue: str, **fields: Any) -> dict[str, Any]:
-    """A job that runs at a worker which polls."""
+    """Starts a job on a new polling worker. Returns the job and the worker's path."""
     await submit(caller, name, queue, **fields)
     worker = await caller.must("POST", "/v1/workers", {"queues": [queue], "tasks": [name]})
     path = f"/v1/workers/{worker['worker_id']}"

@@ -78,7 +78,7 @@ NEVER_ACCEPTED = {
 
 @pytest.fixture
 def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
-    """Also takes away what would make the sweep wait, or depend on the speed of the machine."""
+    """Returns the meter, and removes the network, throttling and real time from the sweep."""
     meter, begin = Meter(LINES_MAX), Slices.__init__
     cut_off_network(monkeypatch)
     monkeypatch.setattr(Slices, "__init__", lambda self, clock: begin(self, meter))
@@ -95,7 +95,7 @@ def plan_of(size: Size) -> Plan:
 
 
 async def keys_of(node: Node) -> list[dict[str, str]]:
-    """The admin of an encrypted tenant, the admin of the cluster, and a viewer of that tenant."""
+    """Creates keys for an encrypted tenant's admin, the cluster's admin and the tenant's viewer."""
 
     async def key(path: str, body: bytes, maker: dict[str, str]) -> dict[str, str]:
         made = await node.send(Request("POST", path, body, maker))

@@ -20,7 +20,7 @@ EXEMPT: dict[str, str] = {
 
 
 def _with_queue(value: Any, queue: str) -> Iterator[Any]:
-    """The body with one of its `{queue}` placeholders naming this queue, for each of them."""
+    """Yields copies of the body, each with one `{queue}` placeholder replaced by `queue`."""
     if isinstance(value, dict | list):
         for key in value if isinstance(value, dict) else range(len(value)):
             for changed in _with_queue(value[key], queue):
@@ -38,7 +38,7 @@ def _bodies_naming(route: str, queue: str) -> Iterator[Any]:
 
 
 def _work(site: Site) -> tuple[Any, ...]:
-    """The jobs of the other queue, and how often each table names it."""
+    """Returns the job counts of the other queue, and how often each table names that queue."""
     state = site.node.raft.state
     queues = [
         (queue.scheduled, queue.ready, queue.retrying, queue.running)
@@ -54,8 +54,8 @@ def _work(site: Site) -> tuple[Any, ...]:
 
 
 async def queue_faults(site: Site, limited: Caller, owner: Caller, only: str = "") -> list[str]:
-    """`limited` names the other queue wherever a body takes one, and then sends each request about
-    something that `owner` has made in that queue."""
+    """Returns the requests by which `limited` changed the other queue. It names that queue wherever
+    a body takes one, and sends each request about a resource of `owner` in that queue."""
     faults = []
     for route in tenant_writes():
         if route in EXEMPT or only not in route:
@@ -66,7 +66,7 @@ async def queue_faults(site: Site, limited: Caller, owner: Caller, only: str = "
                 request = await prepared(route, maker, body)
             except AssertionError:
                 assert maker is limited
-                continue  # it may not even make the subject
+                continue  # the limited key may not even create the subject
             before = _work(site)
             await request.send(limited)
             if (after := _work(site)) != before:
@@ -119,7 +119,7 @@ async def test_a_limited_key_runs_nothing_again_that_has_follow_ups_in_other_que
 
 
 async def test_a_worker_of_no_tenant_calls_no_other_queue_of_a_tenant(site: Site) -> None:
-    """Its functions act as members of the tenant, and name queues without the tenant's prefix."""
+    """The worker's functions act as the tenant, and name queues without the tenant's prefix."""
     await site.tenant("red")
     limited = await site.caller("worker", queues=[f"red.{OWN}"])
     limited.queue = f"red.{OWN}"

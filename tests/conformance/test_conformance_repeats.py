@@ -48,7 +48,7 @@ POSTS = [route for route in routes("POST") if route not in EXEMPT]
 
 
 def _state(site: Site) -> dict[str, Any]:
-    """Without the time, the keys themselves, and the audit trail, which records every request."""
+    """Returns the state without the time, the idempotency keys and the audit log of requests."""
     state = site.node.raft.state
     sections = {
         name: rows
@@ -59,12 +59,12 @@ def _state(site: Site) -> dict[str, Any]:
 
 
 def forget_answers(site: Site) -> None:
-    """As another leader, which has only the replicated state."""
+    """Drops the cached responses, like a new leader that has only the replicated state."""
     site.node.serving._runner.app[HANDLER_STATE].pop(IdempotentResponses, None)
 
 
 async def repeat_faults(site: Site, route: str, caller: Caller) -> list[str]:
-    """Between the request and its repeats, more comes that the request could act on."""
+    """Returns the faults of repeating a request after a new subject for it has been created."""
     faults = []
     for body in bodies(route):
         request, key = await prepared(route, caller, body), caller.new_name()

@@ -64,7 +64,7 @@ MARKER = re.compile(rb"mark\d{4}x")
 
 
 async def say_everywhere(caller: Caller, only: str = "") -> tuple[dict[bytes, str], list[Prepared]]:
-    """Where each accepted marker was put, and the requests."""
+    """Sends a marker in each text field. Returns the accepted markers' places and the requests."""
     places: dict[bytes, str] = {}
     done = []
     for route in tenant_writes():
@@ -84,7 +84,7 @@ async def say_everywhere(caller: Caller, only: str = "") -> tuple[dict[bytes, st
 
 
 def _ids_in(route: str, answer: bytes) -> dict[str, str]:
-    """Of what a request has made."""
+    """Returns the id of the resource that a request created, keyed by its placeholder."""
     found = re.search(rb'"(?:job_id|id|first_id)":"([^"]+)"', answer)
     kind = route.split("/")[2].removesuffix("s")
     name = f"{kind}_id" if route in ("POST /v1/workflows", "POST /v1/schedules") else "job_id"
@@ -92,7 +92,7 @@ def _ids_in(route: str, answer: bytes) -> dict[str, str]:
 
 
 def _unpacked(data: bytes) -> Iterator[bytes]:
-    """The data, and every zlib stream in it."""
+    """Yields the data, and the content of every zlib stream in it."""
     yield data
     for start in re.finditer(rb"[\x08\x18\x28\x38\x48\x58\x68\x78]", data):
         at = start.start()
@@ -104,7 +104,7 @@ def _unpacked(data: bytes) -> Iterator[bytes]:
 
 
 def _cells(path: Path) -> Iterator[bytes]:
-    """SQLite spreads a long value over pages, so the file itself does not show it."""
+    """Yields every value in the database. In the file, long values are split across pages."""
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
         for (table,) in database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'"):
             for row in database.execute(f'SELECT * FROM "{table}"'):
@@ -112,7 +112,7 @@ def _cells(path: Path) -> Iterator[bytes]:
 
 
 async def markers_on_disk(site: Site) -> dict[str, set[bytes]]:
-    """By medium. All jobs are cancelled in between, so that the history has them, too."""
+    """Returns the readable markers by medium. It cancels all jobs so that the history has them."""
     node = site.node
     await node.raft.consensus.snapshot_now()
     files = [path for path in node.settings.data.rglob("*") if path.is_file()]
@@ -134,7 +134,7 @@ async def markers_on_disk(site: Site) -> dict[str, set[bytes]]:
 
 
 async def disk_faults(site: Site, tenant: str, only: str = "") -> dict[str, list[str]]:
-    """The media in which the text of each place is readable."""
+    """Returns, for each place in a request, the media in which its text is readable."""
     places, _ = await say_everywhere(await site.tenant(tenant), only)
     faults: dict[str, list[str]] = {}
     for medium, markers in (await markers_on_disk(site)).items():
@@ -164,7 +164,7 @@ async def test_a_planted_field_that_is_not_encrypted_is_found(
 
 
 def _reads(done: list[Prepared]) -> Iterator[str]:
-    """The path of every GET route, for every subject of the requests that it can be about."""
+    """Yields the path of every GET route, for each subject of the requests that fits the route."""
     for route in routes("GET"):
         path = route.split()[1]
         wanted, resource = set(re.findall(r"\{(\w+)\}", path)), path.partition("{")[0]
@@ -180,7 +180,7 @@ def _reads(done: list[Prepared]) -> Iterator[str]:
 
 
 async def viewer_faults(site: Site, tenant: str, only: str = "") -> dict[str, list[str]]:
-    """The routes that show a viewer the text of each place."""
+    """Returns, for each place in a request, the routes that show its text to a viewer."""
     places, done = await say_everywhere(await site.tenant(tenant), only)
     viewers = await site.caller("viewer", tenant), await site.caller("viewer")
     faults: dict[str, set[str]] = {}

@@ -170,7 +170,7 @@ def test_every_table_is_filled_or_exempt() -> None:
 
 
 def rows_of(site: Site, section: str, tenant: str) -> int:
-    """How often the table names the tenant."""
+    """Returns how often the table names the tenant."""
     return site.sections().get(section, b"").count(tenant.encode())
 
 
@@ -256,7 +256,7 @@ NOT_EMPTY: dict[str, str] = {
 
 
 async def _end_all_work(site: Site, tenant: str) -> None:
-    """As the refusal of the deletion advises, by an admin of the cluster."""
+    """Ends a tenant's work as an admin of the cluster, as a refused deletion advises."""
     admin, prefix = site.admin, f"{tenant}."
     for schedule in (await admin.must("GET", "/v1/schedules?limit=500"))["items"]:
         if schedule["id"].startswith(prefix):

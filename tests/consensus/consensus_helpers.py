@@ -1,4 +1,4 @@
-"""Three real nodes in one process over loopback, and a machine small enough to compare."""
+"""Runs real Raft nodes in one process over loopback, with a simple state machine to compare."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def entries(first: int, count: int) -> list[bytes]:
 
 
 class ListMachine:
-    """Its state is the list of applied entries."""
+    """A state machine whose state is the list of applied entries."""
 
     def __init__(self) -> None:
         self.entries: list[bytes] = []
@@ -75,7 +75,7 @@ def free_addresses(count: int) -> list[str]:
 
 @dataclass
 class TestNode:
-    """One node with its machine; `roles` is everything it was told."""
+    """One node with its state machine. `roles` records every role change reported to it."""
 
     __test__ = False
     config: ConsensusConfig
@@ -108,7 +108,7 @@ class TestNode:
         return future
 
     def again(self, **changes: Any) -> TestNode:
-        """A fresh object over the same folder, as after a restart."""
+        """Returns a new node with the same data folder, as after a restart."""
         return TestNode(replace(self.config, **changes))
 
 
@@ -142,7 +142,7 @@ class StallFreeClock(RealTimeAndRandomness):
 
 
 class Cluster:
-    """A set of nodes that are started, stopped and crashed by name."""
+    """A set of nodes that a test starts, stops and restarts."""
 
     def __init__(self, folder: Path, count: int, **settings: Any) -> None:
         ids = free_addresses(count)
@@ -184,7 +184,7 @@ class Cluster:
         return await until(find)
 
     async def commit(self, *entries: bytes) -> None:
-        """Proposes at whoever leads until every entry is applied."""
+        """Proposes each entry to the current leader, and requires that it is applied."""
         for entry in entries:
             leader = await self.leader()
             outcome, detail = await leader.propose(entry)
@@ -207,7 +207,7 @@ T = TypeVar("T")
 
 
 async def until(condition: Callable[[], T | None], seconds: float = 60.0) -> T:
-    """The first true answer of the condition, looked at every few ms."""
+    """Polls `condition` every few milliseconds, and returns its first true result."""
     async with asyncio.timeout(seconds):
         while not (found := condition()):  # noqa: ASYNC110
             await asyncio.sleep(0.005)

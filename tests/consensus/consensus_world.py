@@ -1,4 +1,4 @@
-"""One real core with a network and a disk that do only what the test says."""
+"""One real Raft `Core` with a scripted network, disk and clock."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class ScriptedNetwork:
 
 
 class ScriptedDisk:
-    """Durable at once unless `held`."""
+    """A disk whose writes are durable at once, unless `held` is set."""
 
     def __init__(self) -> None:
         self.held = False
@@ -95,7 +95,7 @@ class ScriptedDisk:
 
 
 class World:
-    """Node "a:1" among `peers`; time stands still until `pass_time`."""
+    """The node "a:1" among `peers`. Time stands still except in `pass_time`."""
 
     def __init__(
         self,
@@ -198,7 +198,7 @@ class World:
         return [message for to, message, _ in self.network.sent if to == peer]
 
     def pass_time(self, seconds: float) -> None:
-        """Time passes as for a node that runs every 10 ms."""
+        """Advances the time in steps of 10 ms, and runs the node after each step."""
         self.network.sent.clear()
         while seconds > 0:
             self.now += 0.01

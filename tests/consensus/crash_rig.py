@@ -1,6 +1,7 @@
-"""One node's journal, snapshots and folder on a simulated disk, and what it has promised so far.
+"""A rig for crash tests: one node's journal, snapshots and data folder on a simulated disk.
 
-Runs the product's own steps in the product's order, without network, threads or time.
+It runs the product's own steps in the product's order, without network, threads or time, and
+records what the node has reported as durable.
 """
 
 from __future__ import annotations
@@ -52,12 +53,12 @@ MEMBERS = initial_members(("a:1", "b:1", "c:1"))
 
 @dataclass
 class Rig:
-    """`promised` is what was reported durable, `possible` what may be found instead of it."""
+    """`promised` is the last state reported durable. Recovery may also find one in `possible`."""
 
     storage: MemoryStorage
     promised: Promise = field(default_factory=lambda: Promise({}, 0, None))
     possible: list[Promise] = field(default_factory=list)
-    log: Log = field(default_factory=dict)  # everything ever appended and not cut, compacted too
+    log: Log = field(default_factory=dict)  # includes compacted, but not truncated, entries
     machine: ListMachine = field(default_factory=ListMachine)
     snapshot: SnapshotFile | None = None
 
@@ -100,7 +101,7 @@ class Rig:
 
     def close(self) -> None: ...
 
-    # Moves -----------------------------------------------------------------------------------
+    # Operations ------------------------------------------------------------------------------
 
     def append(self, count: int, *, size: int = 30) -> None:
         for _ in range(count):
@@ -120,7 +121,7 @@ class Rig:
         self.journal.start_flush()
 
     def flush(self) -> None:
-        """Everything written so far, in one group, becomes durable and is promised."""
+        """Writes and syncs all pending batches as one group, and records the state as promised."""
         self.possible.append(self.state())
         batches, self.batches = self.batches, []
         for batch in batches:
@@ -140,7 +141,7 @@ class Rig:
         self.files.delete_before(min(kept.index for kept in self.store.all()))
 
     def receive_snapshot(self, index: int, term: int) -> None:
-        """From a leader, in chunks; then installed."""
+        """Receives a snapshot from a leader in chunks, and installs it."""
         other = SnapshotStore(MemoryStorage(), Path("/snaps"), CLUSTER)
         other.storage.make_folder(other.folder)
         source = self._write_snapshot(other, index, term)
@@ -149,7 +150,7 @@ class Rig:
         receiver = SnapshotReceiver(
             self.store, lambda job, done: done(job()), lambda peer, found: arrived.append(found)
         )
-        # Once it has its name, a restart begins with it.
+        # Once the file has its final name, a restart recovers from it.
         self.possible.append(Promise({index: (b"", term)}, max(term, self.promised.term), None))
         for offset in range(0, len(data), 100):
             chunk = SnapshotChunk(term, 1, index, term, len(data), offset)
@@ -172,14 +173,14 @@ class Rig:
         store.validate_as(temporary, index, term)
         return store.publish(temporary, index, term)
 
-    # Verdicts --------------------------------------------------------------------------------
+    # Checks ----------------------------------------------------------------------------------
 
     def state(self) -> Promise:
         journal = self.journal
         return Promise(dict(self.log), journal.getCurrentTerm(), journal.getVotedForNodeId())
 
     def recovered_from(self, before: Rig) -> None:
-        """Asserts that this rig, just started, holds what the one before had promised."""
+        """Asserts that this newly started rig has recovered everything that `before` promised."""
         journal = self.journal
         base = self.snapshot.index if self.snapshot is not None else 1
         log = {index: (data, term) for data, index, term in journal[1:] if index > base}
@@ -205,7 +206,8 @@ class Rig:
 def run_until_cut(
     script: Callable[[Rig], None], cut_at: int, earlier: Callable[[Rig], None] | None = None
 ) -> tuple[Rig, bool]:
-    """Plays `earlier` undisturbed and the script up to a storage operation; True if it was cut."""
+    """Runs `earlier` undisturbed, then `script` until the power is cut at storage operation
+    `cut_at`. Returns the rig, and whether the cut was reached."""
     storage = MemoryStorage()
     storage.make_folder(ROOT.parent)
     storage.sync_folder(Path("/"))
@@ -228,7 +230,7 @@ def run_until_cut(
 
 
 def revive(rig: Rig, fate: Fate | None) -> Rig:
-    """What a node finds that starts after the power loss, or after a kill without one."""
+    """Restarts the rig after a power loss, or after a kill if `fate` is None, and checks it."""
     rig.storage.before = lambda operation, path: None
     if fate is None:
         rig.storage.revive()

@@ -1,4 +1,4 @@
-"""Meshes without a core behind them, and certificates of every sort, good and bad."""
+"""Helpers for network tests: meshes without a Raft core, and valid and invalid certificates."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ YEAR = timedelta(days=365)
 
 
 def save(folder: Path, authority: certificates.Pair, made: certificates.Pair) -> TlsFiles:
-    """The three files as a node gets them."""
+    """Writes a node's three TLS files: the authority's certificate, its own, and its key."""
     folder.mkdir(parents=True, exist_ok=True)
     files = TlsFiles(folder / "ca.crt", folder / "node.crt", folder / "node.key")
     files.ca.write_bytes(authority.certificate_pem())
@@ -52,7 +52,7 @@ class Authority:
         return save(self.folder / f"issued-{self.issued}", self.pair, made)
 
     def unchecked(self, files: TlsFiles) -> FakeCertificates:
-        """For a node that accepts this authority and itself shows whatever it likes."""
+        """Returns TLS contexts that trust this authority and present `files` without any check."""
         made = []
         for protocol in (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT):
             context = ssl.SSLContext(protocol)
@@ -102,7 +102,7 @@ async def started(*meshes: Mesh) -> AsyncIterator[None]:
 
 
 async def dials_nobody(peer: str) -> None:
-    """Stands in for `Mesh._dial`, so that it is known who met whom."""
+    """Replaces `Mesh._dial`, so that a test knows which side opened the connection."""
 
 
 async def linked(one: Mesh, other: Mesh) -> None:
@@ -126,7 +126,7 @@ async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
 
 
 def expired(pair: certificates.Pair, nodes: list[str], shift: timedelta) -> certificates.Pair:
-    """A certificate whose whole validity lies `shift` from now."""
+    """Returns a certificate that is valid for one day, starting `shift` from now."""
     good = certificates.issue(pair, nodes, [], YEAR).certificate
     made = certificates.issue(pair, nodes, [], YEAR)
     builder = (
@@ -147,7 +147,7 @@ Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 async def prove(mesh: Mesh, key: bytes = KEY) -> Stream:
-    """A stranger that has proved the secret and said nothing else."""
+    """Opens a connection that has proved the secret but has not sent its hello."""
     reader, writer = await asyncio.open_connection(*address(mesh))
     handshake = Handshake(key, is_dialer=True)
     writer.write(handshake.begin())

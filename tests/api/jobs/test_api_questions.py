@@ -1,4 +1,4 @@
-"""What functions ask people: who sees it, who may answer, and what is told to whom."""
+"""Tests the questions that durable functions ask people: who can see and answer them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def tenants(tmp_path: Path) -> AsyncIterator[Tenants]:
 
 
 async def ask(tenants: Tenants, who: str, *texts: str, **more: Any) -> str:
-    """A job that asks all that; its id."""
+    """Starts a job that asks one question for each of `texts`, and returns the job's id."""
     submitted = await tenants(who, "POST", "/v1/jobs", {"name": "t", "queue": "mail"})
     job_id = submitted.json["job_id"]
     worker = await tenants.api.worker(slots=1, queues=(f"{who}.mail",))
@@ -44,7 +44,7 @@ async def ask(tenants: Tenants, who: str, *texts: str, **more: Any) -> str:
     return str(job_id)
 
 
-async def test_a_tenant_answers_its_own_questions_and_the_trail_says_who(tenants: Tenants) -> None:
+async def test_a_tenant_answers_its_questions_and_the_audit_log_says_who(tenants: Tenants) -> None:
     assert (await tenants("cluster", "PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
     job_id = await ask(tenants, "red", f"Refund {SECRET}?", note=SECRET)
     await ask(tenants, "blue", "Go on?")
@@ -80,7 +80,7 @@ async def test_a_tenant_answers_its_own_questions_and_the_trail_says_who(tenants
     assert (step["result"], step["by"]) == (True, answered.json["answered_by"])
 
 
-async def test_who_has_the_link_needs_no_key_and_sees_nothing_else(tenants: Tenants) -> None:
+async def test_an_answer_link_needs_no_key_and_reveals_nothing_else(tenants: Tenants) -> None:
     await tenants("red", "PUT", "/v1/channels/ops", {"kind": "slack", "url": "http://x.example"})
     await ask(tenants, "red", "Go on?", to="ops")
     (row,) = questions(tenants.api.node.raft.state).open.values()
@@ -99,7 +99,7 @@ async def test_who_has_the_link_needs_no_key_and_sees_nothing_else(tenants: Tena
         )  # fmt: skip
 
 
-async def test_lists_are_by_age_and_come_in_pages(tenants: Tenants) -> None:
+async def test_questions_are_listed_oldest_first_in_pages(tenants: Tenants) -> None:
     await tenants("red", "PUT", "/v1/channels/ops", {"kind": "slack", "url": "http://x.example"})
     job_id = await ask(tenants, "red", "1?", "2?", "3?")
     await ask(tenants, "red", "4?", to="ops")
@@ -132,7 +132,7 @@ async def test_lists_are_by_age_and_come_in_pages(tenants: Tenants) -> None:
         ({"schema": {"enum": ["x" * 40_000]}}, "validation"),
     ],
 )
-async def test_what_cannot_be_asked_is_refused(api: Api, asked: Any, code: str) -> None:
+async def test_an_invalid_question_is_refused(api: Api, asked: Any, code: str) -> None:
     await api("PUT", "/v1/channels/ops", {"kind": "slack", "url": "http://x.example"})
     await api("PUT", "/v1/channels/pager", {"kind": "pagerduty", "secret": "x" * 32})
     job_id = await api.submit()
@@ -146,7 +146,7 @@ async def test_what_cannot_be_asked_is_refused(api: Api, asked: Any, code: str) 
     assert answer["code"] == code
 
 
-async def test_at_a_worker_of_all_tenants_functions_name_what_belongs_to_their_own(
+async def test_events_and_channels_belong_to_the_jobs_tenant_on_a_shared_worker(
     tenants: Tenants,
 ) -> None:
     await tenants("red", "PUT", "/v1/channels/ops", {"kind": "slack", "url": "http://x.example"})

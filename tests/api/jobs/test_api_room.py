@@ -1,4 +1,4 @@
-"""Bounds of queues and quotas of tenants, on the ways by which jobs come beside submissions."""
+"""Tests queue limits and tenant quotas for jobs that are called, moved, retried or restored."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ bounded = pytest.mark.parametrize(("method", "path", "bound", "code"), BOUNDS)
 
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Api]:
-    """Its encryption makes `red` a tenant, without a key that every request would have to show."""
+    """Enables encryption for `red`, which creates the tenant without making API keys mandatory."""
     async with serving(tmp_path, encryption_key=f"red={'ab' * 32}") as served:
         await served("PUT", "/v1/tenants/red/encryption", {})
         yield served
 
 
 async def functions(api: Api, count: int) -> list[str]:
-    """The ids of so many jobs that run."""
+    """Starts `count` jobs on a worker and returns their ids."""
     ids = [await api.submit(queue="red.flows") for _ in range(count)]
     worker, taken = await api.worker(queues=("red.flows",), slots=count), 0
     while taken < count:
@@ -58,7 +58,7 @@ def pending(api: Api, queue: str) -> int:
 async def test_calls_of_one_request_are_taken_as_far_as_there_is_room(
     api: Api, method: str, path: str, bound: object, code: str
 ) -> None:
-    """Each of the others hears why, or they would all come again at once, one less each time."""
+    """Each excess call gets the error. With `again`, all but one would be resent each time."""
     (job_id,) = await functions(api, 1)
     await api(method, path, bound)
     done = {"job_id": job_id, "attempt": 1, "number": 7, "kind": "completed", "name": "s"}
@@ -79,10 +79,11 @@ async def test_calls_at_the_same_time_fill_the_room_exactly(
 
 
 @bounded
-async def test_a_call_that_comes_again_needs_no_room(
+async def test_a_repeated_call_needs_no_room(
     api: Api, method: str, path: str, bound: object, code: str
 ) -> None:
-    """Its answer was lost. If it were refused now, the function would call a second job later."""
+    """A worker repeats a call whose response was lost. If the repeat were refused, the function
+    would submit a second job later."""
     (job_id,) = await functions(api, 1)
     await api(method, path, bound)
     moves = [call(job_id, number) for number in (1, 2, 3)]
@@ -91,7 +92,7 @@ async def test_a_call_that_comes_again_needs_no_room(
     assert pending(api, "red.few") == 3
 
 
-async def test_nothing_is_booked_behind_a_refusal_when_a_request_takes_two_commands(
+async def test_no_move_after_a_refused_one_is_applied_when_a_request_takes_two_commands(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (job_id,) = await functions(api, 1)
@@ -103,7 +104,7 @@ async def test_nothing_is_booked_behind_a_refusal_when_a_request_takes_two_comma
     assert pending(api, "red.few") == 1
 
 
-async def test_moves_at_the_same_time_do_not_exceed_the_bound(api: Api) -> None:
+async def test_concurrent_queue_changes_do_not_exceed_the_limit(api: Api) -> None:
     ids = [await api.submit() for _ in range(12)]
     await api("PATCH", "/v1/queues/few", {"jobs_max": 3})
     moves = (api("PATCH", f"/v1/jobs/{each}", {"queue": "few"}) for each in ids)
@@ -120,7 +121,7 @@ async def test_a_job_that_stays_in_its_full_queue_can_be_changed(api: Api) -> No
 
 
 @pytest.mark.parametrize(("setting", "own"), [(3, None), (3, 9), (9, 3)])
-async def test_the_setting_holds_for_requests_at_the_same_time(
+async def test_queue_jobs_max_holds_for_concurrent_requests(
     tmp_path: Path, setting: int, own: int | None
 ) -> None:
     async with serving(tmp_path, queue_jobs_max=setting) as api:
@@ -131,8 +132,8 @@ async def test_the_setting_holds_for_requests_at_the_same_time(
         assert pending(api, "default") == 3
 
 
-async def test_a_full_queue_takes_back_what_it_had(api: Api) -> None:
-    """The manual promises it: these jobs were accepted once."""
+async def test_a_full_queue_accepts_retried_and_restored_jobs(api: Api) -> None:
+    """The manual promises this, because the queue has already accepted these jobs once."""
     dead = [await api.submit(queue_timeout_seconds=1) for _ in range(3)]
     api.node.wall.advance(2_000)
     cancelled = await api("POST", "/v1/jobs/cancel", {"ids": [await api.submit()]})

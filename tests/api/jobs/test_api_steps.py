@@ -1,4 +1,4 @@
-"""What workers save of functions, and how their jobs look to everybody else meanwhile."""
+"""Tests how workers save the steps of durable functions, and how the API shows their jobs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
 
 
 class Steps:
-    """Of one attempt."""
+    """Builds and sends the moves of one attempt."""
 
     def __init__(self, api: Api, job_id: str, attempt: int = 1) -> None:
         self.api, self.job_id, self.attempt, self.number = api, job_id, attempt, 0
@@ -38,7 +38,7 @@ class Steps:
         }  # fmt: skip
 
     async def say(self, *moves: dict[str, Any]) -> list[str]:
-        """Why each was refused; "": it was not."""
+        """Sends the moves and returns the error code of each, or "" if it was accepted."""
         answer = await self.api("POST", "/v1/steps", {"moves": moves})
         assert answer.status == 200, answer
         return [move.get("code", "") for move in answer.json["moves"]]
@@ -74,7 +74,7 @@ async def test_names_and_results_of_steps_are_encrypted_as_payloads_are(api: Api
     assert (waits["name"], waits["status"], waits["event"]) == ([SECRET, 3], "waiting", "paid")
 
 
-async def test_what_comes_again_is_booked_once_whatever_was_refused(
+async def test_repeated_moves_are_applied_once_even_after_refusals(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = await started(api)
@@ -98,7 +98,7 @@ async def test_what_comes_again_is_booked_once_whatever_was_refused(
     assert await steps.say(small, {**small, "attempt": 2}) == ["", "stale_attempt"]
 
 
-async def test_a_function_that_waits_keeps_its_key_and_nothing_else(api: Api) -> None:
+async def test_a_waiting_function_keeps_its_unique_key_but_frees_its_locks(api: Api) -> None:
     fields = {"unique_key": "k", "on_conflict": "in_strict_order", "locks": ["db"]}
     steps = await started(api, **fields)
     following = await api.submit(**fields)
@@ -129,7 +129,7 @@ async def test_a_called_job_belongs_to_the_tenant_of_its_caller(api: Api) -> Non
     assert (job["queue"], job["payload"], job["created_by"]) == (
         "red.default", SECRET, f"job {steps.job_id}"
     )  # fmt: skip
-    found = await api.get("/v1/jobs?metadata=order:42")  # stays readable, to be searched
+    found = await api.get("/v1/jobs?metadata=order:42")  # metadata is searchable, not encrypted
     assert [each["id"] for each in found["items"]] == [job["id"]]
     assert f"it waits for job {job['id']}" in str(await api.get(f"/v1/jobs/{steps.job_id}/why"))
     assert (await api("POST", f"/v1/jobs/{job['id']}/cancel", {})).status == 200
@@ -159,7 +159,7 @@ async def test_a_call_that_is_refused_names_the_field(api: Api, value: Any, deta
     assert await steps.shown() == []
 
 
-async def test_whoever_cleans_up_hears_whether_a_worker_still_does(api):
+async def test_is_stopping_is_true_until_a_cancelled_jobs_worker_leaves(api):
     worker, job_id = await api.worker(), await api.submit()
     await worker.take()
     await api("POST", f"/v1/jobs/{job_id}/cancel")

@@ -1,4 +1,4 @@
-"""Batches of relays: all jobs or none, and whoever repeats one learns what became of it."""
+"""Tests that the batches of outbox relays are atomic, and that a repeat gets the first outcome."""
 
 import pytest
 from api_fakes import serving
@@ -22,7 +22,7 @@ async def api(request, tmp_path):
         yield served
 
 
-async def test_a_repetition_is_known_whatever_its_words(api):
+async def test_a_repeated_batch_is_recognised_whatever_its_body(api):
     first = await api("POST", "/v1/jobs/batch", JOBS[:2], **numbered(1))
     assert (first.status, first.json["ids"]) == (201, ["1", "2"])
     is_high = api.node.raft.state.level > LEVEL_9
@@ -34,7 +34,7 @@ async def test_a_repetition_is_known_whatever_its_words(api):
     assert len(api.node.raft.state.tables.jobs) == 2
 
 
-async def test_a_batch_from_before_the_cluster_was_raised_is_known(tmp_path):
+async def test_a_batch_from_before_a_feature_level_raise_is_recognised(tmp_path):
     async with serving(tmp_path) as api:
         for level, ids in ((LEVEL_9, ["1"]), (HIGHEST_LEVEL, ["1"])):
             api.node.set_level(level)
@@ -42,7 +42,7 @@ async def test_a_batch_from_before_the_cluster_was_raised_is_known(tmp_path):
             assert (answer.status, answer.json["ids"]) == (201, ids)
 
 
-async def test_a_bad_job_uses_the_batch_up_and_the_good_ones_come_with_the_next(api):
+async def test_an_invalid_job_refuses_the_whole_batch_and_uses_up_its_number(api):
     refused = await api("POST", "/v1/jobs/batch", [JOBS[0], {"name": ""}], **numbered(1))
     assert (refused.status, refused.json["ids"]) == (207, [None, None])
     assert [error["index"] for error in refused.json["errors"]] == [1]
@@ -52,7 +52,7 @@ async def test_a_bad_job_uses_the_batch_up_and_the_good_ones_come_with_the_next(
     assert after.json["ids"] == ["1"]
 
 
-async def test_without_room_nothing_is_done_and_the_batch_stays_good(api):
+async def test_a_batch_refused_by_a_full_queue_does_not_use_up_its_number(api):
     first = await api("POST", "/v1/jobs/batch", FULL, **numbered(1))
     assert (first.status, first.code) == (429, "queue_full")
     assert not api.node.raft.state.tables.jobs
@@ -61,7 +61,7 @@ async def test_without_room_nothing_is_done_and_the_batch_stays_good(api):
     assert (known.status, known.json["ids"]) == (201, ["1", "2", "3"])
 
 
-async def test_a_refused_unique_key_is_told_again(api):
+async def test_a_repeated_batch_reports_the_same_unique_key_conflict(api):
     jobs = [{"name": "t", "unique_key": "a", "on_conflict": "reject"}] * 2
     for _ in range(2):
         answer = await api("POST", "/v1/jobs/batch", jobs, **numbered(1))
@@ -69,7 +69,7 @@ async def test_a_refused_unique_key_is_told_again(api):
         assert answer.json["errors"][0]["code"] == "conflict"
 
 
-async def test_a_key_ends_in_its_number(api):
+async def test_the_idempotency_key_must_end_in_the_batch_number(api):
     for headers in (
         {**numbered(1), "X-Quorate-Key-Number": "2"}, numbered(1, "a b"), numbered(-1),
         {**numbered(1), "Idempotency-Key": "r1.01", "X-Quorate-Key-Number": "01"},
@@ -78,7 +78,7 @@ async def test_a_key_ends_in_its_number(api):
         assert (answer.status, answer.code) == (422, "validation")
 
 
-async def test_the_last_number_says_all_and_silent_relays_are_forgotten(tmp_path, monkeypatch):
+async def test_only_the_last_number_is_kept_and_idle_relays_are_evicted(tmp_path, monkeypatch):
     monkeypatch.setattr(outbox_deduplication, "RELAYS_MAX", 2)
     async with serving(tmp_path) as api:
         table = api.node.raft.state.tables[outbox_deduplication.Relays]

@@ -1,4 +1,4 @@
-"""Long batches are read in pieces, and say what they would say as a whole."""
+"""Tests that decoding a long batch in chunks gives the same result as decoding it at once."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _given(job: object) -> dict[str, object]:
 
 
 def read(body: bytes, kind: str = JSON) -> object:
-    """All jobs and mistakes in a form that can be compared, or why there are none."""
+    """Returns the decoded jobs and errors in comparable form, or the code that refused the body."""
     try:
         items, pointer = run_to_end(decode_batch(body, kind, JOB_BYTES_MAX))
     except ProblemError as problem:
@@ -58,7 +58,7 @@ def read(body: bytes, kind: str = JSON) -> object:
 
 
 def random_batch(rng: random.Random) -> list[object]:
-    """Fields in any order, payloads that look like the end of a job, and some mistakes."""
+    """Returns jobs with shuffled fields, payloads that look like the end of a job, and errors."""
     jobs: list[object] = []
     for _ in range(rng.randrange(1, 30)):
         fields = [("name", "t"), ("payload", rng.choice(TRAPS)), ("tags", ["a", "},{"])]
@@ -70,7 +70,7 @@ def random_batch(rng: random.Random) -> list[object]:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_pieces_say_what_the_whole_says(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunked_and_whole_decoding_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     jobs = random_batch(rng)
     indent = rng.choice([None, None, 1])
@@ -87,7 +87,7 @@ def test_pieces_say_what_the_whole_says(seed: int, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.usefixtures("_short")
-def test_a_mistake_in_a_long_text_has_its_place() -> None:
+def test_a_syntax_error_in_a_long_body_reports_its_offset() -> None:
     body = b'[{"name":"t"},' * 1 + b'{"name":"t"},' * 50 + b'{"name":"t" "payload":1}]'
     with pytest.raises(ProblemError) as raised:
         run_to_end(decode_batch(body, JSON, JOB_BYTES_MAX))
@@ -106,9 +106,7 @@ def test_too_many_are_refused_before_all_are_read(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("before", "between", "after"), [("[", ",", "]"), ('{"jobs":[', ",", "]}"), ("", "\n", "")]
 )
-def test_a_job_that_takes_too_long_to_read_is_refused_alone(
-    before: str, between: str, after: str
-) -> None:
+def test_an_oversized_job_is_refused_alone(before: str, between: str, after: str) -> None:
     large = json.dumps({"name": "t", "payload": "x" * JOB_BYTES_MAX})
     body = before + between.join(['{"name":"a"}', large, '{"name":"b"}']) + after
     items, _ = run_to_end(decode_batch(body.encode(), JSON, JOB_BYTES_MAX))

@@ -1,5 +1,4 @@
-"""Jobs of a batch that are all alike are looked at together, and their ids are written together;
-here also one by one."""
+"""Tests that the fast paths for homogeneous batches agree with handling each job separately."""
 
 from __future__ import annotations
 
@@ -39,7 +38,7 @@ FIELDS: dict[str, list[Any]] = {
 
 
 def body(rng: random.Random) -> bytes:
-    """Jobs that are all alike but for their payloads, or nearly all."""
+    """Returns a batch in which all or most jobs differ only in their payloads."""
     chosen = rng.sample([*FIELDS], rng.randint(0, 3))
     common = {"name": "mail"} | {name: rng.choice(FIELDS[name]) for name in chosen}
     odd = rng.sample(range(12), rng.choice([0, 0, 0, 1, 3]))
@@ -66,7 +65,7 @@ def told(found: Grouped) -> tuple[Any, ...]:
     return found.groups, [*found.accepted], errors, found.keys
 
 
-def test_jobs_looked_at_together_come_to_what_they_come_to_one_by_one(
+def test_the_homogeneous_fast_path_agrees_with_the_plain_path(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bodies = [body(random.Random(seed)) for seed in range(400)]
@@ -76,8 +75,8 @@ def test_jobs_looked_at_together_come_to_what_they_come_to_one_by_one(
     assert together == [told(grouped(raw)) for raw in bodies]
 
 
-def test_jobs_of_which_one_was_sent_come_to_what_they_come_to_apart() -> None:
-    """With the payload of each."""
+def test_a_like_batch_equals_the_same_jobs_listed_separately() -> None:
+    """A `like` batch sends the common fields once, followed by the payload of each job."""
     sent = 0
     for seed in range(600):
         rng = random.Random(seed)
@@ -90,7 +89,7 @@ def test_jobs_of_which_one_was_sent_come_to_what_they_come_to_apart() -> None:
         together = f'{{"like":{head},"payloads":[{",".join(texts)}]}}'.encode()
         try:
             found = grouped(together)
-        except ProblemError as refusal:  # what is wrong with the common part
+        except ProblemError as refusal:  # the common fields are invalid
             assert refusal.code == "validation"
             assert grouped(f"[{apart}]".encode()).errors
             continue
@@ -104,13 +103,13 @@ def test_jobs_of_which_one_was_sent_come_to_what_they_come_to_apart() -> None:
 
 
 def beside(found: Grouped, at: int) -> tuple[KeySet | None, bytes]:
-    """Keys and notes of a job, in whichever form they are handed on."""
+    """Returns a job's limit keys and notes, whichever representation `found` uses for them."""
     said = found.keys.get(at)
     keys, notes = (said.keys, said.notes) if isinstance(said, KeysAndNotes) else (said, b"")
     return KeySet(job_keys_of(keys, {})) if isinstance(keys, Mapping) else keys, notes
 
 
-def test_what_stands_beside_a_job_is_the_same_alone_and_among_others() -> None:
+def test_keys_and_notes_of_a_job_are_the_same_alone_and_in_a_batch() -> None:
     for seed in range(400):
         raw = body(random.Random(seed))
         together = grouped(raw)
@@ -123,7 +122,7 @@ def test_what_stands_beside_a_job_is_the_same_alone_and_among_others() -> None:
 
 @pytest.mark.parametrize("count", [1, 12])
 @pytest.mark.parametrize("keys", [None, {}, {"customer": "c1"}])
-def test_notes_are_kept_whatever_is_said_of_keys(keys: dict[str, str] | None, count: int) -> None:
+def test_notes_are_kept_with_or_without_limit_keys(keys: dict[str, str] | None, count: int) -> None:
     job = {"name": "mail", "keys": keys, "description": "why", "metadata": {"order": "1"}}
     apart, alike = [job | {"payload": 1}] * count, {"like": job, "payloads": [1] * count}
     for sent in (apart, alike):
@@ -140,7 +139,7 @@ def test_an_answer_names_every_job(first: int, count: int) -> None:
     assert json.loads(body) == {"ids": ids, "errors": []}
 
 
-def test_what_was_found_of_the_last_jobs_holds_for_who_asks_alone() -> None:
+def test_cached_options_are_not_shared_between_tenants() -> None:
     raw = b'[{"name": "mail", "payload": 1}]'
     queues = [grouped(raw).groups[0].spec.queue for _ in range(2)]
     before = PRINCIPAL.set(ANYBODY._replace(tenant="red", prefix="red."))
@@ -152,7 +151,7 @@ def test_what_was_found_of_the_last_jobs_holds_for_who_asks_alone() -> None:
     assert queues == ["default", "default", "red.default", "red.default", "default"]
 
 
-def test_jobs_like_the_last_have_payloads_and_moments_of_their_own() -> None:
+def test_jobs_with_cached_options_keep_their_own_payloads_and_times() -> None:
     first, second = (grouped(b'[{"name": "mail", "payload": %d}]' % n).groups for n in (1, 2))
     assert [first[0].payloads, second[0].payloads] == [[b"1"], [b"2"]]
     later = b'[{"name": "mail", "payload": 1, "delay_seconds": 5}]'

@@ -1,4 +1,4 @@
-"""Backups over HTTP: whole, and honest about a history that is not."""
+"""Tests backups over HTTP, and that they report gaps in the job history."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ FLAGS = ["--listen", "127.0.0.1:7101", "--http", "127.0.0.1:8101"]
 
 
 class Snapshots:
-    """As much of consensus as a backup needs."""
+    """A stub of the consensus layer that only takes snapshots."""
 
     def __init__(self, api: Api, path: Path) -> None:
         self._raft = api.node.raft
@@ -54,13 +54,13 @@ class Snapshots:
 
 @pytest.fixture(autouse=True)
 def for_people(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sentences, as on a terminal."""
+    """Makes the CLI print text instead of JSON, as it does on a terminal."""
     monkeypatch.setenv("QUORATE_JSON", "0")
 
 
 @pytest.fixture
 async def index(api: Api, tmp_path: Path) -> int:
-    """A node that can be backed up, with a finished job; how far its log has come."""
+    """Enables backups on the node, finishes one job, and returns the applied log index."""
     source = BackupSource(
         cast(Any, Snapshots(api, tmp_path / "a.snap")), api.node.history, "a", "1", tmp_path
     )
@@ -74,7 +74,7 @@ async def index(api: Api, tmp_path: Path) -> int:
 
 
 async def come_on(api: Api, entries: int) -> int:
-    """The log goes on without the history, as behind a snapshot of another node."""
+    """Appends log entries that the history skips, as it does after a snapshot from another node."""
     for _ in range(entries):
         await api.node.proposer.propose(SubmitJobs([JobGroup(JobSpec("nobody"), [b"x"])]))
     api.node.history.skip_to(api.node.raft.applied_index, 5_000)
@@ -87,7 +87,7 @@ async def told(*argv: str, capsys: pytest.CaptureFixture[str]) -> tuple[str, str
     return found.out, found.err
 
 
-async def test_a_whole_history_is_said_to_be_whole(
+async def test_a_complete_history_is_reported_as_complete(
     api: Api, index: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "b.tar"
@@ -101,7 +101,7 @@ async def test_a_whole_history_is_said_to_be_whole(
     assert not checked.err
 
 
-async def test_what_lacks_is_told_by_whoever_shows_the_backup(
+async def test_backup_and_verify_report_gaps_in_the_history(
     api: Api, index: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     last = await come_on(api, 3)
@@ -119,7 +119,7 @@ async def test_what_lacks_is_told_by_whoever_shows_the_backup(
     assert lacks in checked.err
 
 
-async def test_a_backup_that_is_put_somewhere_says_it_as_well(
+async def test_an_uploaded_backup_reports_gaps_and_hides_credentials(
     api: Api, index: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     bodies: list[bytes] = []
@@ -170,7 +170,7 @@ async def test_a_backup_goes_into_an_object_store(
             assert bundle.manifest.index == index
 
 
-async def test_an_address_that_nothing_knows_is_refused_before_a_backup_is_taken(
+async def test_an_unknown_url_scheme_is_refused_before_a_backup_is_taken(
     api: Api, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["cluster", "backup", "nosuch://bucket/b.tar", "--nodes", api.url]
@@ -204,10 +204,10 @@ async def test_a_restored_history_lacks_what_the_backup_lacked(
     assert found["whole"] == []
 
 
-async def test_a_history_that_the_disk_has_no_room_for_is_refused_in_words(
+async def test_a_backup_with_history_is_refused_when_the_disk_is_nearly_full(
     api: Api, index: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its copy lies beside the journal, which needs the last of the disk."""
+    """The history is copied to the journal's disk, and must not use up the journal's space."""
     usage, loop = shutil.disk_usage(tmp_path), threading.get_ident()
 
     def little(path: object) -> Any:

@@ -1,4 +1,4 @@
-"""/v1/cluster/clock: what a node tells of its clock, what it asks others, an operator's word."""
+"""Tests /v1/cluster/clock: reading the clocks of nodes, and accepting or correcting a jump."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_a_refused_clock_is_seen_everywhere_and_the_node_stays_ready(
     assert (ready["status"], ready["warnings"]) == ("ok", [warning])
 
 
-async def test_jobs_keep_to_the_time_that_the_node_runs_at(api: Api, node: ScriptedNode) -> None:
+async def test_jobs_are_scheduled_without_the_refused_jump(api: Api, node: ScriptedNode) -> None:
     jump(node, HOUR_MS)
     job_id = await api.submit(delay_seconds=60)
     assert (await api.get(f"/v1/jobs/{job_id}"))["scheduled_at"] == "2026-11-18T11:07:40.000Z"
@@ -110,7 +110,7 @@ async def test_one_node_reads_anothers_clock(api: Api, node: ScriptedNode) -> No
     [(200, "[]"), (200, "{}"), (404, "{}"), (302, "{}"), (200, " " * 5_000)],
     ids=["no reading", "half a reading", "not there", "elsewhere", "endless"],
 )
-async def test_what_is_no_reading_is_refused(status: int, body: str) -> None:
+async def test_an_invalid_clock_reading_is_refused(status: int, body: str) -> None:
     async def handler(request: web.Request) -> web.Response:
         return web.Response(status=status, text=body, headers={"Location": "/elsewhere"})
 
@@ -129,13 +129,13 @@ async def test_what_is_no_reading_is_refused(status: int, body: str) -> None:
 DAY_MS = 24 * HOUR_MS
 
 
-async def test_the_way_back_of_a_cluster_whose_time_ran_ahead(api: Api, node: ScriptedNode) -> None:
+async def test_cluster_time_that_ran_ahead_is_corrected(api: Api, node: ScriptedNode) -> None:
     due = await api.submit(delay_seconds=3_600)
     jump(node, 3 * DAY_MS)
     assert (await api("POST", "/v1/cluster/clock/accept")).status == 200
     delayed = await api.submit(
         delay_seconds=60.5
-    )  # a whole second would be taken for one that was named
+    )  # a time on a whole second would be treated as one that the user gave explicitly
     assert (await api.get(f"/v1/jobs/{due}"))["reason"] == "no_worker"
     jump(node, 0)
     trial = (await api("POST", "/v1/cluster/clock/correct", {"dry_run": True})).json
@@ -150,9 +150,7 @@ async def test_the_way_back_of_a_cluster_whose_time_ran_ahead(api: Api, node: Sc
     assert (again.json["ahead_seconds"], again.json["corrected"]) == (0, False)
 
 
-async def test_an_older_release_among_the_nodes_cannot_follow_back(
-    api: Api, node: ScriptedNode
-) -> None:
+async def test_correcting_the_time_needs_feature_level_5(api: Api, node: ScriptedNode) -> None:
     jump(node, DAY_MS)
     await api("POST", "/v1/cluster/clock/accept")
     await api.submit()

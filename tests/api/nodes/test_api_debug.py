@@ -1,4 +1,4 @@
-"""What a node tells whoever looks for what is wrong with it: enough, not too much, no secrets."""
+"""Tests that /v1/debug reports a node's diagnostics, with size limits and without secrets."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cluster.settings.file_env_and_flags import is_secret
 SECRET = 'quote" and \\ slash and ümlaut'
 
 
-async def test_a_node_tells_what_it_knows_of_itself(api: Api, node: ScriptedNode) -> None:
+async def test_a_node_reports_its_diagnostics(api: Api, node: ScriptedNode) -> None:
     node.services.vitals.queues = lambda: {"dispatcher.mailbox": 3}
     (node.settings.data / "journal").mkdir()
     (node.settings.data / "journal" / "00000001.seg").write_bytes(b"x" * 70)
@@ -39,14 +39,14 @@ async def test_a_node_tells_what_it_knows_of_itself(api: Api, node: ScriptedNode
     assert told["tasks_total"] >= 1 and any(" in " in line for line in told["tasks"])
 
 
-async def test_it_is_told_without_a_leader_and_while_draining(api: Api, node: ScriptedNode) -> None:
+async def test_debug_works_while_leaderless_and_draining(api: Api, node: ScriptedNode) -> None:
     node.follow(None)
     node.services.draining = True
     told = await api.get("/v1/debug")
     assert told["readiness"]["leader_known"] and told["readiness"]["not_draining"]
 
 
-async def test_the_last_lines_of_the_log_are_in_it(api: Api, node: ScriptedNode) -> None:
+async def test_the_last_log_lines_are_included(api: Api, node: ScriptedNode) -> None:
     node.services.vitals.start()
     logging.getLogger("quorate.anything").warning("something happened")
     told = await api.get("/v1/debug")
@@ -60,7 +60,7 @@ def with_every_secret() -> dict[str, str]:
     return made | {"encryption_key": "5e" * 32}
 
 
-async def test_no_secret_is_told_wherever_it_got_to(tmp_path: Path) -> None:
+async def test_secrets_are_redacted_in_every_field(tmp_path: Path) -> None:
     secrets = with_every_secret()
     assert "cluster_secret" in secrets
     async with serving(tmp_path, **secrets) as api:
@@ -86,7 +86,7 @@ async def test_no_secret_is_told_wherever_it_got_to(tmp_path: Path) -> None:
     assert HIDDEN in [file["name"] for file in told["files"]]
 
 
-async def test_a_folder_of_many_files_is_cut(
+async def test_a_long_file_list_is_truncated(
     api: Api, node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(debug, "FILES_MAX", 3)

@@ -1,4 +1,4 @@
-"""The forecast of a node, as users ask for it."""
+"""Tests the forecast through the HTTP API, the client and the CLI's output."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from quorate.testing import local_node
 from quorate.wire.forecast import ForecastAnswer, RunForecast
 
 
-async def test_it_knows_how_long_jobs_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_past_run_times_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:
         app = Scheduler(url)
@@ -37,7 +37,7 @@ async def test_it_knows_how_long_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
             await client.jobs.get(job.id, wait=20)
             async with asyncio.timeout(20):
                 while not await client.reports.get():
-                    pass  # each answer takes a moment
+                    pass  # no sleep is needed, because each request takes time
             await client.submit("send", queue="mail", delay=3_600)
             await client.submit("other", queue="mail")
             await client.schedules.create("send", id="night", queue="mail", every=7_200)
@@ -58,7 +58,7 @@ async def test_it_knows_how_long_jobs_run(tmp_path: Path, monkeypatch: pytest.Mo
     assert lines(misspelt)[0] == lines(found)[0]  # a job that no worker takes holds no slot
 
 
-def test_a_run_has_a_likely_end_and_one_for_nine_of_ten_cases() -> None:
+def test_a_run_shows_its_likely_end_and_its_90th_percentile() -> None:
     at = datetime(2025, 12, 1, 14).astimezone()
     run = RunForecast("workflow", "import", ends_at=at, ends_by=at + timedelta(minutes=20))
     one, many = lines(ForecastAnswer(at=at, runs=[run, replace(run, workflows=10_000)]))[:2]
@@ -66,7 +66,7 @@ def test_a_run_has_a_likely_end_and_one_for_nine_of_ten_cases() -> None:
     assert many.startswith("workflow import, the last of 10,000: ends at 14:00 (in")
 
 
-def test_on_the_first_day_it_tells_when_what_waits_is_done() -> None:
+def test_empty_at_is_given_with_unknown_arrivals_but_not_with_unknown_workers() -> None:
     told = QueueResult(
         "mail", 400, 1_764_597_600_000, 400, 0, [], 0, "", unknown=[UNKNOWN_ARRIVALS_NOTE]
     )
@@ -98,7 +98,7 @@ async def test_what_makes_no_sense_is_refused(api: Api, query: str, told: str) -
     assert "no worker is there" in (await api("GET", "/v1/forecast?workers=3")).json["detail"]
 
 
-async def test_tenants_see_their_own(tenants: Tenants) -> None:
+async def test_tenants_see_only_their_own_queues(tenants: Tenants) -> None:
     for who in ("red", "blue"):
         await tenants(who, "POST", "/v1/jobs", {"name": "send", "queue": "mail"})
     own = await tenants.get("red", "/v1/forecast")

@@ -1,4 +1,4 @@
-"""/v1/cluster/history: a node that lacks history fetches it over HTTP, and says so until then."""
+"""Tests that a node fetches missing history over HTTP, and reports the gap until it has."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def source() -> AsyncIterator[PeerHistoryClient]:
 
 
 async def finish(api: Api, count: int) -> int:
-    """Jobs that ended, all of them in the history; the log entry up to which."""
+    """Completes `count` jobs, flushes them to the history, and returns the applied log index."""
     ids = [int(await api.submit(payload=n)) for n in range(count)]
     worker = await api.worker()
     taken: set[int] = set()
@@ -42,7 +42,7 @@ async def finish(api: Api, count: int) -> int:
 
 
 def knows(follower: Api, leader: Api) -> None:
-    """As if the follower had been started from the leader's snapshot."""
+    """Gives the follower the leader's state without history, as installing a snapshot does."""
     node = follower.node
     node.raft.state = leader.node.raft.state
     node.log.applied_index = leader.node.raft.applied_index
@@ -51,7 +51,7 @@ def knows(follower: Api, leader: Api) -> None:
 
 
 async def fetched(follower: Api, source: PeerHistoryClient) -> Fetcher:
-    """What the follower's fetcher has done once nothing is lacking."""
+    """Runs the follower's fetcher until its history is complete, and returns the fetcher."""
     node = follower.node
     raft = node.services.raft
     fetcher = node.services.fetcher = Fetcher(raft, node.history, source, None, 1e9)
@@ -83,10 +83,10 @@ async def test_a_node_that_skipped_entries_fetches_what_they_finished(
     assert shown["pieces_refused"] == 0
 
 
-async def test_what_is_encrypted_comes_over_as_it_is_stored(
+async def test_encrypted_history_is_transferred_as_stored(
     pair: tuple[Api, Api], source: PeerHistoryClient
 ) -> None:
-    """Nodes read their histories on the way that people do, but no answer is opened for them."""
+    """Nodes fetch history through the same HTTP API as users, but must get it undecrypted."""
     leader, follower = pair
     assert (await leader("PUT", "/v1/tenants/default/encryption", {})).json["enabled"]
     await finish(leader, 3)  # few enough to be stored without compression
@@ -98,7 +98,7 @@ async def test_what_is_encrypted_comes_over_as_it_is_stored(
     assert {item["payload"] for item in shown} == {0, 1, 2}
 
 
-async def test_entries_that_finished_nothing_do_not_lack_until_a_job_ends(
+async def test_a_gap_closes_although_its_last_entries_finished_no_job(
     pair: tuple[Api, Api], source: PeerHistoryClient
 ) -> None:
     leader, follower = pair
@@ -108,7 +108,7 @@ async def test_entries_that_finished_nothing_do_not_lack_until_a_job_ends(
     await fetched(follower, source)
 
 
-async def test_what_lacks_is_shown(pair: tuple[Api, Api]) -> None:
+async def test_gaps_in_the_history_are_shown(pair: tuple[Api, Api]) -> None:
     leader, follower = pair
     index = await finish(leader, 1)
     knows(follower, leader)
@@ -120,7 +120,7 @@ async def test_what_lacks_is_shown(pair: tuple[Api, Api]) -> None:
     assert (shown["complete"], shown["complete_to"], shown["cluster_id"]) == (True, index, "c1")
 
 
-async def test_a_job_that_may_be_in_what_lacks_is_not_said_to_be_unknown_for_sure(
+async def test_a_404_for_a_job_that_may_be_in_a_gap_mentions_the_gap(
     pair: tuple[Api, Api],
 ) -> None:
     leader, follower = pair
@@ -134,7 +134,7 @@ async def test_a_job_that_may_be_in_what_lacks_is_not_said_to_be_unknown_for_sur
     assert (answer.status, HISTORY_HEADER in answer.headers) == (404, False)
 
 
-async def test_other_answers_say_nothing_of_it(pair: tuple[Api, Api]) -> None:
+async def test_other_routes_do_not_send_the_history_header(pair: tuple[Api, Api]) -> None:
     leader, follower = pair
     await finish(leader, 1)
     knows(follower, leader)
@@ -170,7 +170,7 @@ async def test_a_piece_is_sealed_for_its_cluster(api: Api, source: PeerHistoryCl
         (web.Response(body=bytes(2 << 20)), "too large .2097152 bytes"),
     ],
 )
-async def test_strange_answers_are_told(
+async def test_invalid_peer_responses_raise_an_error(
     source: PeerHistoryClient, answer: web.Response, problem: str
 ) -> None:
     async def serve(request: web.Request) -> web.Response:
@@ -186,7 +186,7 @@ async def test_strange_answers_are_told(
         await source.held(url)  # nobody listens there any more
 
 
-async def test_a_node_without_time_is_asked_again_later(source: PeerHistoryClient) -> None:
+async def test_a_503_from_a_peer_raises_peer_busy(source: PeerHistoryClient) -> None:
     async def serve(request: web.Request) -> web.Response:
         return web.Response(status=503, headers={"Retry-After": "1"}, text='{"detail": "busy"}')
 

@@ -1,4 +1,4 @@
-"""/v1/cluster/members: changes reach the leader, refusals have codes, a leader hands over first."""
+"""Tests /v1/cluster/members: forwarding, error codes, and handover before a leader's removal."""
 
 import asyncio
 
@@ -69,7 +69,7 @@ async def pair(tmp_path):
 
 
 async def test_a_leader_hands_over_and_the_next_one_removes_it(pair, monkeypatch):
-    """Asked of a follower; the old leader takes no part in the answer, as it will end."""
+    """The request goes to a follower. The old leader must not serve it, because it will exit."""
     monkeypatch.setattr("cluster.api.http.forwarding.SUPERSEDED_SECONDS", 0.0)
     old, new = pair
     answer = await new("DELETE", "/v1/cluster/members/a")
@@ -86,18 +86,18 @@ async def test_a_leader_that_is_asked_itself_says_who_leads_now(pair):
     assert (await old("DELETE", "/v1/cluster/members/a")).status == 200
 
 
-async def test_a_leader_that_nobody_can_follow_stays(api, node):
+async def test_a_leader_without_a_successor_is_not_removed(api, node):
     node.log.refusals = [MembershipError("is_leader", "this one leads")]
     answer = await api("DELETE", f"/v1/cluster/members/{node.raft.node_id}?force=true")
     assert (answer.status, answer.code) == (409, "transfer_failed")
 
 
-async def test_a_deposed_leader_refuses_for_sure(api, node, monkeypatch):
+async def test_a_refused_change_is_retried_only_while_there_is_a_leader(api, node, monkeypatch):
     monkeypatch.setattr("cluster.api.http.forwarding.LEADER_WAIT_SECONDS", 0.05)
     node.log.refusals = [MembershipError("refused", "leadership was lost")]
     request = asyncio.create_task(api("POST", "/v1/cluster/members", {"id": NEW}))
     answer = await request
-    assert (answer.status, node.log.standings) == (201, {NEW: "joining"})  # it still led: once more
+    assert (answer.status, node.log.standings) == (201, {NEW: "joining"})  # retried by the leader
     node.follow(None)
     answer = await api("POST", "/v1/cluster/members", {"id": NEW})
     assert (answer.status, answer.code) == (503, "no_quorum")
@@ -110,10 +110,10 @@ async def test_bodies_are_checked(api, node, body):
     assert node.log.changes == []
 
 
-async def test_a_client_may_wait_for_other_members(api, node, monkeypatch):
+async def test_a_client_can_long_poll_for_membership_changes(api, node, monkeypatch):
     monkeypatch.setattr("cluster.api.nodes.member_change_notifications.POLL_SECONDS", 0.01)
     path = "/v1/cluster/members?consistency=stale"
-    assert (await api.get(f"{path}&epoch=5&wait=60"))["epoch"] == 0  # others already
+    assert (await api.get(f"{path}&epoch=5&wait=60"))["epoch"] == 0  # the epoch differs already
     assert (await api.get(f"{path}&epoch=0&wait=0.03"))["epoch"] == 0
     changes = node.app[MEMBER_CHANGES]
     waiting = asyncio.ensure_future(api.get(f"{path}&epoch=0&wait=60"))
@@ -121,7 +121,7 @@ async def test_a_client_may_wait_for_other_members(api, node, monkeypatch):
     await api("POST", "/v1/cluster/members", {"id": NEW})
     assert [m["id"] for m in (await waiting)["members"]] == [NEW, node.raft.node_id]
     assert not changes._listeners
-    await until(lambda: changes._timer is None)  # nobody waits, so nobody looks
+    await until(lambda: changes._timer is None)  # polling stops with the last listener
 
 
 async def test_a_node_that_stops_keeps_nobody_waiting(api, node):
@@ -132,7 +132,7 @@ async def test_a_node_that_stops_keeps_nobody_waiting(api, node):
     assert (await api.get("/v1/cluster/members?epoch=0&wait=60"))["epoch"] == 0
 
 
-async def test_workers_that_speak_of_members_hear_of_them_on_their_stream(api, node, monkeypatch):
+async def test_workers_that_opt_in_get_membership_changes_on_their_stream(api, node, monkeypatch):
     monkeypatch.setattr("cluster.api.nodes.member_change_notifications.POLL_SECONDS", 0.01)
     own = [node.raft.node_id, node.raft.own_url]
     async with linked(api) as link, linked(api) as old:

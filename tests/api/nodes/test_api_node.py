@@ -1,4 +1,4 @@
-"""What a node says about itself, and the page that describes the API."""
+"""Tests a node's health checks, memory limits, cluster status, metrics and OpenAPI document."""
 
 import asyncio
 import gzip
@@ -49,7 +49,7 @@ def behind(node):
 
 
 def with_health(node, health):
-    """The scripted log has no disk and receives no snapshots."""
+    """Overrides the node's health, because the scripted log has no disk and gets no snapshots."""
     node.raft.__class__ = type("Troubled", (RaftState,), {"health": health})
 
 
@@ -100,12 +100,12 @@ async def test_a_node_that_is_not_ready_says_why(api, node, trouble, why):
     [Health(disk_silent_ms=2_900, disk_stall_ms=3_000), Health(snapshot_is_arriving=True)],
     ids=["an fsync takes its time", "a snapshot that nobody needs any more"],
 )
-async def test_what_ends_by_itself_is_no_reason_to_stay_away(api, node, health):
+async def test_harmless_transient_conditions_keep_a_node_ready(api, node, health):
     with_health(node, health)
     assert (await api("GET", "/readyz")).status == 200
 
 
-async def test_what_runs_out_is_said_before_it_does(api, node):
+async def test_a_node_warns_before_its_memory_runs_out(api, node):
     node.services.vitals.memory.limit = 1000 << 20
     node.services.vitals.memory.note(850 << 20)
     ready = await api.get("/readyz?verbose")
@@ -133,8 +133,8 @@ async def test_without_memory_new_work_is_refused_and_old_work_goes_on(api, node
     await api.submit()
 
 
-async def test_memory_that_jobs_have_left_is_there_for_others(api, node):
-    """It stays with the process, so that what the kernel counts does not go down."""
+async def test_memory_freed_by_jobs_is_available_to_new_jobs(api, node):
+    """Freed memory stays with the process, so its resident size does not go down."""
     await api("POST", "/v1/jobs/batch", [{"name": "t"}] * 10)
     memory = node.services.vitals.memory
     memory.limit = 1000 << 20
@@ -154,7 +154,7 @@ async def test_the_largest_backlog_is_refused_first_and_the_rest_goes_on(api, no
     memory = node.services.vitals.memory
     memory.limit = 1000 << 20
     memory.note(850 << 20)
-    await api.submit(queue="big")  # and somebody looks for the largest
+    await api.submit(queue="big")  # triggers the search for the largest queue
     memory.note(950 << 20)
     refused = await api("POST", "/v1/jobs", {"name": "t", "queue": "big"})
     assert (refused.code, "'big' has a large part" in refused.json["detail"]) == (
@@ -220,7 +220,7 @@ async def test_the_feature_level_is_shown_and_raised(api, node):
     assert (await api("POST", "/v1/cluster/upgrade", {"to": 0})).status == 422
 
 
-async def test_what_not_all_members_can_read_yet_is_a_conflict(api, node, monkeypatch):
+async def test_a_command_above_the_feature_level_is_a_conflict(api, node, monkeypatch):
     node.set_level(2)
     monkeypatch.setitem(COMMAND_LEVELS, PutCalendar, 3)
     answer = await api("POST", "/v1/calendars", {"name": "de", "days": ["2026-12-25"]})
@@ -246,7 +246,7 @@ async def test_metrics_are_prometheus_text(api):
 
 
 async def test_totals_are_not_shown_before_a_node_that_starts_has_caught_up(api, node):
-    """They would go back, and every `rate()` over them would count the whole past once more."""
+    """Counters would go backwards, and Prometheus's `rate()` would count all past jobs again."""
     await api.submit()
     node.metrics.is_catching_up, node.log.read_failure = True, ReadFailure.NO_QUORUM
     early = (await api("GET", "/metrics")).raw
@@ -319,7 +319,7 @@ async def test_the_document_knows_the_type_of_every_answer(api):
         assert (await api("GET", path)).headers["Content-Type"].startswith(media)
 
 
-async def test_the_document_begins_with_what_people_look_for(api):
+async def test_the_document_lists_the_most_used_tags_first(api):
     document = (await api("GET", "/openapi.json")).json
     tags = list(
         dict.fromkeys(
@@ -339,9 +339,9 @@ def heirs(kind):
         yield from heirs(heir)
 
 
-def test_what_a_type_inherits_keeps_its_order():
-    """In answers, and where a refusal names the fields. One that is declared again would come
-    first, if the heir does not say `kw_only`, too."""
+def test_inherited_struct_fields_keep_their_order():
+    """The order shows in responses and validation errors. A field that a subclass redeclares would
+    move to the front unless the subclass also sets `kw_only`."""
     compared = 0
     for heir in set(heirs(Struct)):
         if heir.__module__.startswith(("cluster.api", "quorate.wire")):
@@ -376,7 +376,7 @@ async def test_the_page_loads_nothing_from_elsewhere(api):
 
 
 @pytest.mark.parametrize("name", ["swagger-ui-bundle.js", "swagger-ui.css"])
-async def test_vendored_files_are_what_they_were(api, name):
+async def test_vendored_files_match_their_checksums(api, name):
     sums = dict(line.split("  ")[::-1] for line in (STATIC / "SHA256SUMS").read_text().splitlines())
     async with api.client.get(f"/docs/{name}") as packed:
         assert packed.headers["Content-Encoding"] == "gzip"
@@ -396,7 +396,7 @@ async def test_nothing_else_is_served(api, name):
 
 @pytest.fixture
 async def address(node):
-    """Host and port of the application as a node runs it: test servers cancel handlers."""
+    """Serves the app as a node does and yields its address. Test servers would cancel handlers."""
     runner = web.AppRunner(build_app(node.services), access_log=None)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -405,13 +405,13 @@ async def address(node):
 
 
 async def test_a_client_that_leaves_while_a_leader_is_elected_is_no_error(node, address, caplog):
-    """Its body never came, and nobody is there to be told; found by killing leaders."""
+    """The body never arrives, and no client is left to get an error. Found by killing leaders."""
     caplog.set_level("DEBUG", "quorate.api")
     node.follow(None)
     reader, other = await asyncio.open_connection(*address)
 
     async def answered():
-        """The loop has turned often enough for whatever came before."""
+        """Makes a round trip, so that the event loop has handled everything sent before it."""
         other.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b"200 OK" in await reader.readline()
         await reader.readuntil(b"}")

@@ -1,4 +1,4 @@
-"""A cluster that has too much to do does less of what can wait."""
+"""Tests that an overloaded cluster holds back low-priority jobs, and finally refuses new jobs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 from api_fakes import Api
 
 
-async def test_each_stage_does_less(api: Api) -> None:
+async def test_overload_stages_hold_back_and_then_refuse_jobs(api: Api) -> None:
     worker = await api.worker()
     assert (await api.get("/v1/cluster/overload"))["text"] == "everything runs"
     assert (await api("POST", "/v1/cluster/overload", {"stage": 1})).json["forced"] is True
@@ -29,5 +29,5 @@ async def test_each_stage_does_less(api: Api) -> None:
 
 
 @pytest.mark.parametrize("body", [{}, {"stage": 4}, {"stage": -1}, {"stage": "auto"}])
-async def test_no_other_stage_is_taken(api: Api, body: object) -> None:
+async def test_an_invalid_stage_is_refused(api: Api, body: object) -> None:
     assert (await api("POST", "/v1/cluster/overload", body)).status == 422

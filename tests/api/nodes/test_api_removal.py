@@ -1,4 +1,4 @@
-"""No member takes the only copy of finished jobs along when it is removed."""
+"""Tests that a member is not removed while it has the only copy of some job history."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def source() -> AsyncIterator[PeerHistoryClient]:
 async def heir(
     pair: tuple[Api, Api], source: PeerHistoryClient, monkeypatch: pytest.MonkeyPatch
 ) -> tuple[Api, Api]:
-    """`(old, new)`: the new node leads, knows the state and not yet the history; nobody waits."""
+    """Returns `(old, new)`. The new leader has the state but no history. Removals do not wait."""
     monkeypatch.setattr("cluster.api.nodes.members.HISTORY_WAIT_S", 0.0)
     old, new = pair
     await finish(old, 5)
@@ -39,7 +39,7 @@ async def heir(
 
 
 def asks(api: Api, source: PeerHistoryClient) -> None:
-    """Gives a node the means to ask the others."""
+    """Gives the node a history fetcher and a removal check, which query its peers."""
     node, services = api.node, api.node.services
     services.fetcher = Fetcher(services.raft, node.history, source, None, 0)
     services.holders = RemovalCheck(services.raft, node.history, services.fetcher)
@@ -56,7 +56,7 @@ async def test_a_member_that_alone_has_finished_jobs_stays(heir: tuple[Api, Api]
     assert new.node.log.standings == {"a": "voter"}
 
 
-async def test_it_goes_once_the_history_is_fetched(
+async def test_a_member_is_removed_once_its_history_is_fetched(
     heir: tuple[Api, Api], source: PeerHistoryClient
 ) -> None:
     _, new = heir
@@ -75,14 +75,14 @@ async def test_a_removal_waits_for_a_history_that_is_almost_there(
     assert (await removal).status == 200
 
 
-async def test_by_force_it_goes_at_once(heir: tuple[Api, Api]) -> None:
+async def test_force_removes_a_member_at_once(heir: tuple[Api, Api]) -> None:
     _, new = heir
     assert (await new("DELETE", f"{MEMBERS}/a?force=true")).status == 200
     assert new.node.log.standings == {}
     assert (await new("DELETE", f"{MEMBERS}/a?force=perhaps")).status == 422
 
 
-async def test_of_a_dead_member_the_worst_is_assumed(heir: tuple[Api, Api]) -> None:
+async def test_a_dead_member_is_assumed_to_have_the_missing_history(heir: tuple[Api, Api]) -> None:
     _, new = heir
     new.node.log.others = [replace(new.node.log.others[0], connected=False)]
     answer = await new("DELETE", f"{MEMBERS}/a")
@@ -91,10 +91,10 @@ async def test_of_a_dead_member_the_worst_is_assumed(heir: tuple[Api, Api]) -> N
     assert "Retry-After" not in answer.headers
 
 
-async def test_a_dead_member_that_lacked_the_same_takes_nothing_along(
+async def test_a_dead_member_that_had_the_same_gap_can_be_removed(
     pair: tuple[Api, Api], source: PeerHistoryClient
 ) -> None:
-    """As in a cluster that was restored from a backup without history."""
+    """All members have the same gap after a restore from a backup without history."""
     old, new = pair
     old.node.history.skip_to(old.node.raft.applied_index, 0)
     knows(new, old)
@@ -106,7 +106,7 @@ async def test_a_dead_member_that_lacked_the_same_takes_nothing_along(
     log.others = [replace(log.others[0], id="c"), *log.others]
     assert await new.node.services.holders.risk_without("a") is None
     log.others = log.others[1:]
-    asks(new, source)  # a node that has restarted since does not know that any more
+    asks(new, source)  # a restarted node has forgotten what its peers lacked
     risk = await new.node.services.holders.risk_without("a")
     assert risk is not None
     assert (risk.entries, risk.answers) == (log.applied_index, False)
@@ -127,18 +127,18 @@ async def test_what_a_dead_member_fetched_from_one_that_has_left_counts(
 
 
 @pytest.mark.parametrize("standing", ["joining", "voter"])
-async def test_a_member_that_never_caught_up_takes_nothing_along(
+async def test_a_member_that_never_caught_up_can_be_removed(
     heir: tuple[Api, Api], standing: str
 ) -> None:
     _, new = heir
     peer = replace(new.node.log.others[0], id="x", connected=False, standing=standing)
     new.node.log.others.append(peer)
     answer = await new("DELETE", f"{MEMBERS}/x")
-    # What a voter may have, somebody who answers has, too.
+    # A reachable member has all the history that this member could have.
     assert answer.status == 200
 
 
-async def test_a_leader_that_goes_counts_on_the_others(
+async def test_a_leader_is_removed_only_when_a_peer_has_its_history(
     heir: tuple[Api, Api], source: PeerHistoryClient
 ) -> None:
     old, new = heir

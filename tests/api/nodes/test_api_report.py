@@ -1,4 +1,4 @@
-"""The report counts what ended, and its texts stay texts in a spreadsheet."""
+"""Tests that the report counts finished jobs, and that its CSV cells cannot run as formulas."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def test_no_text_is_a_formula() -> None:
     ]
 
 
-def test_what_lost_attempts_saved_is_not_passed_off_as_a_gain() -> None:
+def test_savings_get_a_note_when_attempts_were_lost() -> None:
     (note,) = _notes("task", [Total(1, 1, priced=1, spent=Spent(10, 6, 0, 20))])
     assert "lost" in note
     assert not _notes("task", [Total(1, 1, priced=1, spent=Spent(10, 0, 0, 20))])
 
 
-async def test_a_report_of_what_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_finished_jobs_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:
         app = Scheduler(url)
@@ -54,7 +54,7 @@ async def test_a_report_of_what_ended(tmp_path: Path, monkeypatch: pytest.Monkey
         await app.close()
         async with asyncio.timeout(20):
             while sum(row.completed + row.failed for row in await client.reports.get()) < 3:
-                pass  # each answer takes a moment
+                pass  # no sleep is needed, because each request takes time
         for by, name in (
             ("task", '=cmd|"/c calc"'),
             ("queue", "mail"),
@@ -85,7 +85,7 @@ async def test_a_report_of_what_ended(tmp_path: Path, monkeypatch: pytest.Monkey
 async def test_jobs_that_came_back_have_not_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of two purged jobs one runs after the undo, and one waits on."""
+    """Two purged jobs are restored by an undo. One then runs, and the other keeps waiting."""
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:
         app = Scheduler(url)
@@ -96,7 +96,7 @@ async def test_jobs_that_came_back_have_not_ended(
         async def cancelled_is(jobs: int) -> None:
             async with asyncio.timeout(20):
                 while [row.cancelled for row in await client.reports.get()] != [jobs]:
-                    pass  # each answer takes a moment
+                    pass  # no sleep is needed, because each request takes time
 
         soon, late = await client.submit("work"), await client.submit("work", delay=600)
         purged = await client.queues.purged("default")

@@ -1,4 +1,4 @@
-"""A restored cluster, whose versions begin further on than at 1."""
+"""Tests schedule versions in a restored cluster, where versions do not start at 1."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def restored(node):
         ("POST", "/v1/schedules", {**NOON, "id": "x"}),
     ],
 )
-async def test_whoever_creates_a_schedule_is_told_the_version_to_change(api, method, path, body):
+async def test_creating_a_schedule_returns_its_real_version(api, method, path, body):
     created = await api(method, path, body)
     assert created.status == 201
     assert created.json["version"] == (await api.get("/v1/schedules/x"))["version"] == 7_001
@@ -32,7 +32,7 @@ async def test_whoever_creates_a_schedule_is_told_the_version_to_change(api, met
     assert changed.status == 200
 
 
-async def test_versions_of_many_restores_can_be_named(api, node):
+async def test_if_match_accepts_the_highest_version(api, node):
     await api("PUT", "/v1/schedules/x", NOON)
     version = node.raft.state.tables.schedules["x"].version = COUNT_MAX
     changed = await api("PUT", "/v1/schedules/x", NOON, **{"If-Match": f'"{version}"'})

@@ -1,4 +1,4 @@
-"""GET /v1/cluster/log: what a node still knows of the past, for whoever has its admin's key."""
+"""Tests GET /v1/cluster/log, which exports a node's retained log for `bisect`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from quorate.testing import local_node
 from tests.past.past_rig import START_MS, keep, limited
 
 
-async def test_the_log_of_a_node_is_fetched_and_looked_through(
+async def test_the_log_of_a_node_is_fetched_and_bisected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "log.tar"
@@ -32,7 +32,7 @@ async def test_the_log_of_a_node_is_fetched_and_looked_through(
     assert told["did"][0]["what"] == "concurrency of queue mail from 50 to 5"
 
 
-async def test_the_kept_past_is_sent_if_it_is_asked_for(
+async def test_archived_log_is_exported_only_with_since(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "log.tar"
@@ -49,7 +49,7 @@ async def test_the_kept_past_is_sent_if_it_is_asked_for(
     assert told["did"][0]["what"] == "concurrency of queue mail from 50 to 5"
 
 
-async def test_backups_are_sent_where_they_alone_reach_so_far(
+async def test_backups_are_exported_when_the_log_does_not_reach_back_far_enough(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data, backups, file = tmp_path / "n1", tmp_path / "backups", tmp_path / "log.tar"
@@ -67,7 +67,7 @@ def names_in(file: Path) -> list[str]:
         return tar.getnames()
 
 
-def test_a_file_that_is_cut_off_is_told(tmp_path: Path) -> None:
+def test_a_truncated_export_is_refused(tmp_path: Path) -> None:
     (tmp_path / "log.tar").write_bytes(b"identity.json\0")
     assert is_log_export(tmp_path / "log.tar")
     with pytest.raises(BackupError, match="that a node exported, or is cut off"):

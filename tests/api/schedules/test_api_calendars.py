@@ -1,4 +1,4 @@
-"""/v1/calendars: named days, how they are changed and imported, and what is refused."""
+"""Tests /v1/calendars: creating, changing and importing calendars, and invalid input."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def create(api: Api, name: str = "xmas", **fields: Any) -> Any:
 
 
 async def use(node: ScriptedNode, name: str) -> None:
-    """A schedule that names the calendar."""
+    """Creates a schedule that uses the calendar `name`."""
     plan = Plan((Trigger(cron="0 6 * * *"),), calendars=(name,), on_holiday="skip")
     due_ms = node.wall.now_ms() + 3_600_000
     command = PutSchedule(
@@ -65,7 +65,7 @@ async def test_a_taken_name_is_refused(api: Api) -> None:
     assert (answer.status, answer.code, answer.pointer) == (409, "conflict", "/name")
 
 
-async def test_days_come_and_go(api: Api) -> None:
+async def test_days_are_added_and_removed(api: Api) -> None:
     await create(api)
     change = {"add": [{"date": EVE, "label": "Eve"}, {"date": DAY, "label": "X"}]}
     answer = await api("PATCH", "/v1/calendars/xmas", {**change, "remove": [BOXING, "2030-01-01"]})
@@ -86,7 +86,7 @@ async def test_put_creates_and_sets_everything(api: Api) -> None:
     assert (refused.status, refused.code) == (422, "validation")
 
 
-async def test_a_change_that_meets_another_one_loses_nothing(api: Api, node: ScriptedNode) -> None:
+async def test_concurrent_changes_are_both_applied(api: Api, node: ScriptedNode) -> None:
     await create(api)
     node.log.held = True
     first = asyncio.create_task(api("PATCH", "/v1/calendars/xmas", {"add": [EVE]}))
@@ -101,7 +101,7 @@ async def test_a_change_that_meets_another_one_loses_nothing(api: Api, node: Scr
     assert shown["version"] == 3
 
 
-async def test_a_calendar_that_a_schedule_names_stays(api: Api, node: ScriptedNode) -> None:
+async def test_a_calendar_in_use_cannot_be_deleted(api: Api, node: ScriptedNode) -> None:
     await create(api)
     await use(node, "xmas")
     assert (await api.get("/v1/calendars/xmas"))["used_by"] == ["daily"]
@@ -117,7 +117,7 @@ async def test_a_calendar_that_a_schedule_names_stays(api: Api, node: ScriptedNo
     ("method", "path"),
     [("GET", "/nope"), ("PATCH", "/nope"), ("DELETE", "/nope")],
 )
-async def test_an_unknown_calendar_is_told(api: Api, method: str, path: str) -> None:
+async def test_an_unknown_calendar_gives_404(api: Api, method: str, path: str) -> None:
     answer = await api(method, "/v1/calendars" + path, {} if method == "PATCH" else None)
     assert (answer.status, answer.code) == (404, "unknown_calendar")
 

@@ -1,10 +1,10 @@
-"""What is wrong with a schedule is said when it is made: the field, and what to write instead."""
+"""Tests that an invalid schedule is refused with the name of the field and a hint for the fix."""
 
 import pytest
 
 CRON = {"name": "t", "schedule": "*/5 * * * *"}
 EVERY = {"name": "t", "every_seconds": 60}
-MONTHLY = {"name": "t", "schedule": "0 12 1 * *"}  # is soon known never to run
+MONTHLY = {"name": "t", "schedule": "0 12 1 * *"}  # rare, so proving that it never runs is quick
 NEW_YEAR, LATER, PAST = "2027-01-01T00:00:00Z", "2027-06-01T00:00:00Z", "2026-01-01T00:00:00Z"
 
 
@@ -13,7 +13,7 @@ def window(start, end, **more):
 
 
 BAD = [
-    # what says when
+    # triggers
     ({"name": "t"}, "/schedule", "exactly one of schedule, every_seconds, at and any_of"),
     ({**CRON, "every_seconds": 5}, "/every_seconds", "exactly one"),
     ({**CRON, "at": [NEW_YEAR]}, "/at", "exactly one"),
@@ -39,7 +39,7 @@ BAD = [
      "/any_of/1/schedule", ""),
     ({**CRON, "except": [{"schedule": "nope"}]}, "/except/0/schedule", ""),
     ({**MONTHLY, "except": [{"schedule": "* * * * *"}]}, "/except", "never"),
-    # intervals and moments
+    # intervals and timestamps
     ({"name": "t", "every_seconds": 0}, "/every_seconds", ">= 0.1"),
     ({"name": "t", "every_seconds": -5}, "/every_seconds", ">= 0.1"),
     ({"name": "t", "every_seconds": 1e300}, "/every_seconds", "<="),
@@ -121,7 +121,7 @@ async def test_bad_schedules_are_refused_with_field_and_reason(api, body, pointe
 
 
 @pytest.mark.parametrize("way", ["PUT", "preview", "diff", "PATCH"])
-async def test_every_way_in_refuses_the_same(api, way):
+async def test_every_route_refuses_the_same_input(api, way):
     await api("POST", "/v1/schedules", {**CRON, "id": "x"})
     method, path = {
         "PUT": ("PUT", "/v1/schedules/x"),
@@ -142,7 +142,7 @@ async def test_every_way_in_refuses_the_same(api, way):
     assert (await api.get("/v1/schedules/x"))["version"] == 1
 
 
-async def test_what_jobs_and_schedules_do_not_share_is_refused(api):
+async def test_job_routes_refuse_invalid_timing_fields(api):
     for body, pointer in (
         ({"name": "t", "timezone": "UTC"}, "/timezone"),
         ({**CRON, "timezone": "Nowhere"}, "/timezone"),

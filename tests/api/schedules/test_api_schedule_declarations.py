@@ -126,7 +126,7 @@ async def test_payloads_stay_encrypted(tmp_path: Path) -> None:
         assert "ann@" not in repr((tables.schedules["red.s"], tables.schedule_links.find("red.s")))
 
 
-async def test_the_leader_finishes_what_a_request_has_left(
+async def test_the_leader_updates_the_schedules_that_a_declaration_left_over(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(omissions, "IN_REQUEST_MAX", 0)

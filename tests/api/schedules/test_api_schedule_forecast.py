@@ -1,4 +1,4 @@
-"""What will run: next, preview, diff, with the odd moments explained."""
+"""Tests the routes that list a schedule's future runs: next, preview and diff."""
 
 import threading
 from importlib import import_module
@@ -7,7 +7,7 @@ NIGHT = {"name": "t", "schedule": "30 2 * * *", "timezone": "Europe/Berlin"}
 AFTER = "2027-03-27T00:00:00Z"
 
 
-async def test_next_explains_a_night_without_half_past_two(api):
+async def test_next_explains_a_run_in_a_daylight_saving_gap(api):
     await api("PUT", "/v1/schedules/x", NIGHT)
     answer = await api.get(f"/v1/schedules/x/next?count=3&after={AFTER}")
     assert (answer["schedule_id"], answer["timezone"]) == ("x", "Europe/Berlin")
@@ -27,7 +27,7 @@ async def test_next_explains_a_night_without_half_past_two(api):
     assert len((await api.get("/v1/schedules/x/next"))["next"]) == 10
 
 
-async def test_what_is_left_out_can_be_seen(api):
+async def test_omitted_runs_can_be_listed(api):
     body = {
         **NIGHT,
         "dst": {"gap": "skip"},
@@ -94,8 +94,8 @@ async def test_diff_tells_what_a_change_adds_and_removes(api, node):
     assert (await api("POST", "/v1/schedules/none/diff", {})).code == "unknown_schedule"
 
 
-async def test_an_odd_plan_is_searched_where_the_loop_does_not_wait_for_it(api, monkeypatch):
-    """Nothing but one run is left of it, and every other instant has to be looked at."""
+async def test_an_expensive_plan_is_searched_off_the_event_loop(api, monkeypatch):
+    """The exceptions leave only one run, so the search has to check every other occurrence."""
     searchers = set()
     module = import_module("cluster.policy.timing.occurrence_iterator")
     search = module._search

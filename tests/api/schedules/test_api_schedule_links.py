@@ -1,4 +1,4 @@
-"""`on_success` and `on_failure` of schedules: stored, shown, changed, and done."""
+"""Tests the follow-up jobs (`on_success`, `on_failure`), keys and locks of a schedule's runs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def put(api: Api, **fields: Any) -> Any:
     return answer.json
 
 
-async def test_a_run_that_fails_is_followed(api: Api) -> None:
+async def test_a_failed_run_starts_its_follow_up_job(api: Api) -> None:
     worker = await api.worker(tasks=("t", "alert"))
     await put(api)
     run = (await api("POST", "/v1/schedules/nightly/trigger")).json["job_id"]
@@ -31,7 +31,7 @@ async def test_a_run_that_fails_is_followed(api: Api) -> None:
     assert (job["payload"]["job"]["id"], job["payload"]["job"]["status"]) == (run, "failed")
 
 
-async def test_what_follows_is_a_part_of_the_definition(api: Api) -> None:
+async def test_follow_ups_are_part_of_the_definition(api: Api) -> None:
     assert (await put(api))["outcome"] == "created"
     assert (await put(api))["outcome"] == "unchanged"
     shown = await api.get("/v1/schedules/nightly")
@@ -47,12 +47,12 @@ async def test_what_follows_is_a_part_of_the_definition(api: Api) -> None:
     assert [each["field"] for each in gone.json["changes"]] == ["on_failure"]
 
 
-async def test_a_wrong_one_is_refused_at_its_place(api: Api) -> None:
+async def test_an_invalid_follow_up_is_refused_with_its_pointer(api: Api) -> None:
     answer = await api("POST", "/v1/schedules", {**BODY, "on_failure": {"payload": 7}})
     assert (answer.status, answer.json["errors"][0]["pointer"]) == (422, "/on_failure/name")
 
 
-async def test_what_runs_need_is_a_part_of_the_definition(api: Api) -> None:
+async def test_keys_costs_and_locks_are_part_of_the_definition(api: Api) -> None:
     worker = await api.worker(tasks=("t",))
     needs = {"keys": {"team": "web"}, "costs": {"team": 2}, "locks": ["pager"]}
     assert {name: (await put(api, **needs))[name] for name in needs} == needs
@@ -67,7 +67,7 @@ async def test_what_runs_need_is_a_part_of_the_definition(api: Api) -> None:
     assert [each["field"] for each in other.json["changes"]] == ["keys", "costs"]
 
 
-async def test_a_job_with_a_schedule_takes_them_too(api: Api) -> None:
+async def test_a_job_request_with_a_schedule_keeps_resources_and_keys(api: Api) -> None:
     body = {"name": "t", "schedule": "0 3 * * *", "resources": {"gpu": 1}, "keys": {"team": "web"}}
     made = (await api("POST", "/v1/jobs", body)).json
     shown = await api.get(f"/v1/schedules/{made['job_id']}")

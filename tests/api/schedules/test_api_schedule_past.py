@@ -1,4 +1,4 @@
-"""What a schedule did: its runs, live and over, and what happened to it."""
+"""Tests the list of a schedule's running and finished runs, and its timeline."""
 
 import pytest
 
@@ -8,7 +8,7 @@ HOUR = {"from": "2026-11-18T10:00:00Z", "to": "2026-11-18T10:05:00Z"}
 
 @pytest.fixture
 async def five(api):
-    """Five occurrences made up for, one after the other; the last one is alive."""
+    """Backfills five occurrences, one at a time. Four have completed, and the last is running."""
     await api("PUT", "/v1/schedules/x", MINUTELY)
     await api("POST", "/v1/schedules/x/backfill", HOUR)
     worker = await api.worker()
@@ -19,7 +19,7 @@ async def five(api):
     return api
 
 
-async def test_runs_are_listed_newest_first_wherever_they_are(five):
+async def test_running_and_finished_runs_are_listed_newest_first(five):
     page = await five.get("/v1/schedules/x/runs?limit=2")
     assert [job["job_id"] for job in page["items"]] == ["5", "4"]
     assert [job["status"] for job in page["items"]] == ["running", "completed"]
@@ -71,7 +71,7 @@ async def test_the_timeline_tells_launches_and_what_was_left_out(five, node):
     )
 
 
-async def test_like_omissions_in_a_row_are_told_once(five):
+async def test_consecutive_skips_are_merged_into_one_event(five):
     for _ in range(3):
         await five("POST", "/v1/schedules/x/trigger", {"overlap": "skip"})
         five.node.wall.advance(1_000)
@@ -98,7 +98,7 @@ async def test_a_timeline_is_read_in_pages(five):
         assert (answer.status, answer.pointer) == (422, "/cursor")
 
 
-async def test_a_node_without_a_history_tells_what_the_state_remembers(five, node):
+async def test_without_history_the_timeline_comes_from_the_state(five, node):
     async def nothing(*_asked):
         return []
 

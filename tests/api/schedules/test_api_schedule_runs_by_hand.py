@@ -1,4 +1,4 @@
-"""Runs beside the plan: by hand with other options, and made up for a time range."""
+"""Tests manual runs of a schedule: triggers with other options, and backfills of a time range."""
 
 import pytest
 
@@ -8,7 +8,7 @@ MINUTELY = {"name": "t", "schedule": "* * * * *", "payload": {"a": 1}}
 HOUR = {"from": "2026-11-18T10:00:00Z", "to": "2026-11-18T11:00:00Z"}
 
 
-async def test_a_run_by_hand_may_differ(api):
+async def test_a_triggered_run_can_override_options(api):
     await api("PUT", "/v1/schedules/x", {**MINUTELY, "queue": "q"})
     body = {
         "payload": [2],
@@ -92,13 +92,13 @@ async def test_bad_ranges_are_pointed_at(api, body, pointer):
     assert (answer.status, answer.code, answer.pointer) == (422, "validation", pointer)
 
 
-async def test_nothing_is_backfilled_of_no_schedule(api):
+async def test_backfills_and_triggers_need_an_existing_schedule(api):
     assert (await api("POST", "/v1/schedules/none/backfill", HOUR)).code == "unknown_schedule"
     assert (await api("GET", "/v1/schedules/none/backfills")).code == "unknown_schedule"
     assert (await api("POST", "/v1/schedules/none/trigger")).code == "unknown_schedule"
 
 
-async def test_what_has_no_future_to_be_found_is_not_resumed(api, node, monkeypatch):
+async def test_resume_is_refused_when_no_next_run_is_found(api, node, monkeypatch):
     await api("PUT", "/v1/schedules/x", {**MINUTELY, "paused": True})
 
     async def give_up(*_args):
@@ -110,8 +110,8 @@ async def test_what_has_no_future_to_be_found_is_not_resumed(api, node, monkeypa
     assert (await api.get("/v1/schedules/x"))["paused"]
 
 
-async def test_a_pause_and_its_end_tell_the_version_they_left(api):
-    """So that the next change can be made without reading the schedule again."""
+async def test_pause_and_resume_return_the_new_version(api):
+    """A client can then make its next conditional change without reading the schedule again."""
     await api("PUT", "/v1/schedules/x", MINUTELY)
     for verb in ("pause", "resume"):
         answer = await api("POST", f"/v1/schedules/x/{verb}")

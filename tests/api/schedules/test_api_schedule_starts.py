@@ -1,4 +1,4 @@
-"""Where an interval counts from, and where a schedule ends that runs only so often."""
+"""Tests where an interval schedule starts counting, and where `max_executions` ends it."""
 
 import pytest
 
@@ -24,7 +24,7 @@ async def test_an_interval_counts_from_its_start(api, when):
     moved = await api("PATCH", "/v1/schedules/x", {"start_at": "2027-01-05T10:00:00Z"})
     assert moved.json["next_run"] == "2027-01-05T10:00:00.000Z"
     free = await api("PATCH", "/v1/schedules/x", {"start_at": None})
-    assert free.json["next_run"].endswith("T10:00:00.000Z")  # it goes on in step
+    assert free.json["next_run"].endswith("T10:00:00.000Z")  # the interval keeps its phase
 
 
 async def test_an_anchor_that_was_given_stays(api):
@@ -47,8 +47,7 @@ async def test_the_last_run_is_the_last_that_is_shown(api):
     assert (len(preview.json["next"]), preview.json["complete"]) == (3, True)
 
 
-async def test_runs_that_were_taken_away_are_not_counted(api):
-    """An occurrence that is left out uses up nothing."""
+async def test_omitted_occurrences_do_not_count_as_executions(api):
     holiday = {"from": "2027-01-11T00:00:00Z", "to": "2027-01-12T00:00:00Z"}
     body = {**WEEKLY, "max_executions": 2, "blackouts": [holiday]}
     await api("PUT", "/v1/schedules/x", body)
@@ -57,7 +56,7 @@ async def test_runs_that_were_taken_away_are_not_counted(api):
     assert [each["runs"] for each in shown] == [True, False, True]
 
 
-async def test_a_change_of_the_number_of_runs_shows_what_goes(api):
+async def test_diff_shows_the_runs_that_a_lower_max_executions_removes(api):
     await api("PUT", "/v1/schedules/x", {**WEEKLY, "max_executions": 3})
     answer = await api("POST", "/v1/schedules/x/diff", {"max_executions": 1})
     assert [each["utc"][:10] for each in answer.json["removed"]] == ["2027-01-11", "2027-01-18"]
@@ -81,7 +80,7 @@ async def test_a_blackout_may_name_its_zone(api):
 
 
 @pytest.mark.parametrize("line", ["0 0 9 * * * 2027", "0 9 * * FRI#L", "0 9 1 * +MON"])
-async def test_an_older_member_gets_no_line_that_it_cannot_read(api, node, line):
+async def test_newer_cron_syntax_needs_feature_level_5(api, node, line):
     node.set_level(LEVEL_5 - 1)
     body = {"name": "t", "any_of": [{"schedule": line}, {"every_seconds": 60}]}
     refused = await api("PUT", "/v1/schedules/x", body)

@@ -1,4 +1,4 @@
-"""Recurring jobs."""
+"""Tests creating, listing, pausing, resuming, triggering and deleting schedules."""
 
 import pytest
 
@@ -81,7 +81,7 @@ async def test_schedules_are_listed_in_pages(api):
     assert ([s["id"] for s in rest["items"]], rest["next_cursor"]) == (["c"], None)
 
 
-async def test_a_list_for_people_has_only_the_beginning_of_a_long_payload(api):
+async def test_preview_truncates_long_payloads_in_the_list(api):
     payload = {"text": "é" * 100_000}
     await api("POST", "/v1/schedules", {**CRON, "id": "a", "payload": payload})
     for order in ("id", "next_run"):

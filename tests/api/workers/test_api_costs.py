@@ -1,4 +1,4 @@
-"""A running job says what it has cost."""
+"""Tests that a running job can correct its cost under a rate limit, and cancelling by filter."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def test_a_cost_is_corrected(api: Api) -> None:
     assert (late.status, late.code) == (409, "stale_attempt")
 
 
-async def test_no_correction_takes_a_place_from_its_job_before_the_level_is_raised(
+async def test_a_corrected_job_keeps_its_concurrency_place_below_level_7(
     api: Api,
 ) -> None:
     state = api.node.raft.state

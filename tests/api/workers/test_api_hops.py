@@ -1,4 +1,4 @@
-"""A chain goes on at the worker that has ended its last step, before anything else is told it."""
+"""Tests that a worker gets the next step of a chain in the log entry that completes the last."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The worker in JavaScript, an example for the protocol of docs/use/protocol.md."""
+"""Tests examples/worker.mjs, the JavaScript worker that illustrates docs/use/protocol.md."""
 
 import asyncio
 import os
@@ -36,7 +36,7 @@ async def test_a_worker_in_another_language(tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node")
-async def test_it_shows_its_key(tmp_path):
+async def test_the_worker_authenticates_with_its_key(tmp_path):
     async with serving(tmp_path) as api:
         first = (await api("POST", "/v1/access/init", {"grace_seconds": 0})).json["key"]
         admin = {"Authorization": f"Bearer {first}"}

@@ -1,4 +1,4 @@
-"""What a node says to one worker: heartbeats only into silence, an end for whoever is gone."""
+"""Tests the send queue of a worker's stream: ordering, heartbeats and timeouts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def virtual(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]
 
 
 class Wire:
-    """A socket that takes everything, until it is told to take nothing."""
+    """A fake WebSocket that records sent frames, and blocks sending while `open` is cleared."""
 
     def __init__(self) -> None:
         self.taken: list[tuple[float, bytes]] = []
@@ -55,7 +55,7 @@ def outbox_of(wire: Wire) -> tuple[FrameQueue, asyncio.Task[None]]:
 
 
 @virtual
-async def test_heartbeats_fill_silence_and_nothing_else() -> None:
+async def test_heartbeats_are_sent_only_when_the_stream_is_idle() -> None:
     wire = Wire()
     outbox, running = outbox_of(wire)
     for _ in range(6):
@@ -72,7 +72,7 @@ async def test_heartbeats_fill_silence_and_nothing_else() -> None:
 
 
 @virtual
-async def test_what_is_small_leaves_at_once_and_behind_what_waits() -> None:
+async def test_small_frames_are_sent_at_once_unless_others_are_queued() -> None:
     wire = Wire()
     outbox, running = outbox_of(wire)
     await asyncio.sleep(0)
@@ -105,7 +105,7 @@ async def test_a_worker_that_has_just_gone_is_noticed_when_something_is_sent() -
 
 
 @virtual
-async def test_a_worker_that_is_not_heard_for_a_ttl_is_left() -> None:
+async def test_a_worker_that_is_silent_for_a_ttl_is_disconnected() -> None:
     wire = Wire()
     outbox, running = outbox_of(wire)
     await running
@@ -114,7 +114,7 @@ async def test_a_worker_that_is_not_heard_for_a_ttl_is_left() -> None:
 
 
 @virtual
-async def test_a_worker_that_takes_nothing_for_a_ttl_is_cut_off() -> None:
+async def test_a_worker_that_reads_nothing_for_a_ttl_is_cut_off() -> None:
     wire = Wire()
     outbox, running = outbox_of(wire)
     await asyncio.sleep(0.1)
@@ -129,8 +129,8 @@ async def test_a_worker_that_takes_nothing_for_a_ttl_is_cut_off() -> None:
 
 
 @virtual
-async def test_many_that_are_silent_are_spoken_to_at_few_moments() -> None:
-    """Each moment wakes the node up once."""
+async def test_heartbeats_of_many_idle_streams_share_few_timer_ticks() -> None:
+    """Each distinct tick wakes the node up once."""
     wires = [Wire() for _ in range(100)]
     outboxes = []
     for wire in wires:

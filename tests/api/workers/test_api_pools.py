@@ -1,4 +1,4 @@
-"""Which pool the work is for: releases of the same code, pools that share a queue, new tasks."""
+"""Tests how scaling advice assigns work to pools across releases, shared queues and new tasks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_the_cluster_knows_which_tasks_all_workers_have() -> None:
 
 
 async def test_releases_of_the_same_code_are_one_pool(api: Api) -> None:
-    """Who scales `default` does so during and after a release that has a task more."""
+    """An autoscaler for `default` keeps working during and after a release that adds a task."""
     old = await api.worker(slots=4, tasks=("t", "http"))
     await api.worker(slots=4, tasks=("t", "u", "http"))
     assert (await scaling(api, "pool=default"))["default"]["workers"] == 2
@@ -32,8 +32,8 @@ async def test_other_code_on_the_same_queue_is_a_pool_of_its_own(api: Api) -> No
     assert len(await scaling(api)) == 2
 
 
-async def test_a_new_task_wakes_those_who_served_its_queue(api: Api) -> None:
-    """Their next release has it, but nobody runs that could say so."""
+async def test_a_new_task_scales_up_the_pool_that_served_its_queue(api: Api) -> None:
+    """The pool's next release has the task, but no worker is running that could report it."""
     worker = await api.worker(slots=4, tasks=("t",), labels={"pool": "gpu"})
     await api("DELETE", f"/v1/workers/w{worker.id}")
     await submit(api, 600, name="new")
@@ -41,7 +41,7 @@ async def test_a_new_task_wakes_those_who_served_its_queue(api: Api) -> None:
     assert {name: each["wanted_workers"] for name, each in found.items()} == {"gpu": 5}
 
 
-async def test_workers_that_drain_tell_what_their_pool_is_like(api: Api) -> None:
+async def test_draining_workers_still_define_their_pools_worker_size(api: Api) -> None:
     worker = await api.worker(slots=4)
     await submit(api, 604)
     await worker.take()
@@ -59,7 +59,7 @@ async def test_pools_that_share_a_queue_do_not_both_grow_for_it(api: Api) -> Non
     assert [found[name]["wanted_slots"] for name in "ab"] == [17, 16]
 
 
-async def test_slots_of_workers_that_nobody_has_seen_can_be_said(api: Api) -> None:
+async def test_worker_slots_applies_only_to_pools_of_unknown_size(api: Api) -> None:
     await submit(api, 600, queue="new")
     assert (await scaling(api))["new"]["wanted_workers"] == 2
     assert (await scaling(api, "worker_slots=4"))["new"]["wanted_workers"] == 5

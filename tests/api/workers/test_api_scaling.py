@@ -1,4 +1,4 @@
-"""How many workers each pool needs, and workers that leave by name."""
+"""Tests the advice on how many workers each pool needs, and releasing a pool's workers."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ KEDA = Path(__file__).parents[3] / "config" / "kubernetes" / "keda.yaml"
 
 @pytest.fixture(autouse=True)
 def two_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each job takes so long, as far as anybody knows."""
+    """Assumes a run time of two seconds for tasks that have no measurements."""
     monkeypatch.setattr(run_time_estimates, "ASSUMED_S", 2.0)
 
 
 async def scaling(
     api: Api, query: str = "target_seconds=60", after_ms: int = 1_500
 ) -> dict[str, dict[str, Any]]:
-    """By pool, `after_ms` later: for a second what was found before is told again."""
+    """Advances the clock past the one-second cache and returns the advice by pool name."""
     api.node.wall.advance(after_ms)
     return {each["pool"]: each for each in (await api.get(f"/v1/scaling?{query}"))["items"]}
 
@@ -44,7 +44,7 @@ async def test_work_asks_for_slots_by_its_run_time(api: Api) -> None:
 
 
 async def test_the_first_that_ends_says_how_long_a_task_runs(api: Api) -> None:
-    """The sums of finished jobs have it a minute later."""
+    """The history's totals include the job only a minute later."""
     worker = await api.worker(slots=1)
     await submit(api, 1)
     assert (await scaling(api))["default"]["busy_slots"] == 1
@@ -56,7 +56,7 @@ async def test_the_first_that_ends_says_how_long_a_task_runs(api: Api) -> None:
 
 
 async def test_jobs_that_take_longer_than_they_used_to_ask_for_more(api: Api) -> None:
-    """What the history says of a month does not outweigh what everybody sees today."""
+    """A month of history does not outweigh the run times that are observed now."""
     worker = await api.worker(slots=60)
     await scaling(api)  # reads the history, which is empty
     times = api.node.services.scaling.times
@@ -81,24 +81,24 @@ async def test_a_limit_of_five_asks_for_five(api: Api) -> None:
     assert (await scaling(api))["default"]["wanted_slots"] == 5
 
 
-async def test_a_limit_of_a_key_holds_before_anybody_has_looked(api: Api) -> None:
+async def test_a_key_limit_applies_before_the_dispatcher_has_seen_the_jobs(api: Api) -> None:
     await api("PUT", "/v1/limits/api", {"concurrency": 3})
     await submit(api, 3_000, keys={"api": "a"})
     assert (await scaling(api))["default"]["wanted_slots"] == 3
 
 
-async def test_what_is_paused_or_depends_on_others_asks_for_nobody(api: Api) -> None:
+async def test_paused_and_dependent_jobs_need_no_slots(api: Api) -> None:
     await api.worker(slots=1, tasks=("t", "u"))
     first = await api.submit(name="u")
     await submit(api, 1_000, depends_on=[first])
-    assert (await scaling(api))["default"]["wanted_slots"] == 1  # which runs
+    assert (await scaling(api))["default"]["wanted_slots"] == 1  # for the running job
     await api("POST", "/v1/queues/default/pause", {})
     await submit(api, 1_000)
     found = (await scaling(api))["default"]
     assert (found["wanted_slots"], found["held_by"]) == (1, ["queue_paused"])
 
 
-async def test_what_will_be_due_counts_as_soon_as_workers_take_to_appear(api: Api) -> None:
+async def test_jobs_due_within_the_worker_startup_time_are_counted(api: Api) -> None:
     await api.worker(slots=4)
     await submit(api, 600, delay_seconds=200)
     assert (await scaling(api))["default"]["wanted_slots"] == 0
@@ -139,7 +139,7 @@ async def test_pools_of_one_name_are_told_apart(api: Api) -> None:
 
 
 async def test_a_pool_is_known_as_soon_as_its_first_worker(api: Api) -> None:
-    await scaling(api, "")  # which is told again for a second
+    await scaling(api, "")  # fills the one-second cache
     await api.worker(labels={"pool": "new"})
     assert (await scaling(api, "pool=new", after_ms=0))["new"]["workers"] == 1
     await api.worker(labels={"pool": "newer"})

@@ -1,4 +1,4 @@
-"""Jobs that share a call in one slot pay for that slot, however late the leader hears of them."""
+"""Tests that jobs which share a slot pay only for their share, however late their results come."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ async def micros(api: Api, ids: list[int]) -> list[int]:
     return [(await api.get(f"/v1/jobs/{job_id}"))["cost"]["micros"] for job_id in ids]
 
 
-async def test_the_way_of_their_results_is_not_paid_for(api: Api) -> None:
+async def test_the_transit_time_of_results_is_not_charged(api: Api) -> None:
     ids = [int(await api.submit()) for _ in range(4)]
     async with linked(api) as link:
         await link.register(slots=1, labels=PRICE)
@@ -21,14 +21,14 @@ async def test_the_way_of_their_results_is_not_paid_for(api: Api) -> None:
         await link.next()
         api.node.wall.advance(TOOK_MS + LAG_MS)
         shared = [[i, 1, 0, 0, TOOK_MS * 3 // 4, TOOK_MS] for i in ids[:3]]
-        waited = [ids[3], 1, 0, 0, TOOK_MS]  # it did so for others, and has a slot again
+        waited = [ids[3], 1, 0, 0, TOOK_MS]  # waited for other jobs, then got a slot again
         await link.send("measured", [*shared, waited])
         await link.send("done", 1, [[i, 1] for i in ids])
         assert await link.next() == ["ack", 1, []]
     assert await micros(api, ids) == [250_000] * 3 + [LAG_MS * 1_000]
 
 
-async def test_nor_the_entries_that_come_before_theirs(api: Api) -> None:
+async def test_time_behind_earlier_log_entries_is_not_charged(api: Api) -> None:
     ids = [int(await api.submit()) for _ in range(3)]
     async with linked(api) as link:
         await link.register(slots=1, labels=PRICE)
@@ -43,7 +43,7 @@ async def test_nor_the_entries_that_come_before_theirs(api: Api) -> None:
     assert await micros(api, ids) == [250_000] * 3
 
 
-async def test_nor_by_requests(api: Api) -> None:
+async def test_transit_time_is_not_charged_over_plain_http(api: Api) -> None:
     worker = await api.worker(1, labels=PRICE)
     job_id = int(await api.submit())
     await worker.take()

@@ -1,5 +1,5 @@
-"""Jobs that wait for others hold their limits and resources: a wait that this makes endless is
-refused, whichever gate it is that stays shut."""
+"""Tests deadlock detection. A job keeps its limits and resources while it waits for another job, so
+a wait that could never end is refused, whichever gate blocks the other job."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GPU = {"resources": {"gpu": 1}}
 
 
 class Held(NamedTuple):
-    """What an operator says, what jobs have then, and what one of them needs of the other."""
+    """The request that sets a limit, the job fields that use it, and its name in the error."""
 
     said: tuple[str, str, dict[str, Any]]
     fields: dict[str, Any]
@@ -35,7 +35,7 @@ HELD = {
 
 
 async def begin(api: Api, count: int, **fields: Any) -> list[str]:
-    """Jobs that run, at a worker with two GPUs and no slot for more."""
+    """Starts `count` jobs that fill all slots of a worker with two GPUs, and returns their ids."""
     worker, job_ids = await api.worker(count, labels={"resource.gpu": "2"}), list[str]()
     for _ in range(count):
         job_ids.append(await api.submit(**fields))
@@ -44,37 +44,37 @@ async def begin(api: Api, count: int, **fields: Any) -> list[str]:
 
 
 @pytest.mark.parametrize("held", HELD.values(), ids=HELD)
-async def test_two_jobs_whose_children_need_what_both_have(api: Api, held: Held) -> None:
+async def test_parents_that_hold_what_their_children_need_deadlock(api: Api, held: Held) -> None:
     await api(*held.said)
     one, other = await begin(api, 2, **held.fields)
     first, second = [await api.submit(**held.fields) for _ in range(2)]
     assert (await wait(api, one, job_id=first)).status == 204  # the other one may end
     said = await refusal(api, other, job_id=second)
     assert said.startswith(f"job {second} needs {held.needs}; job {other} has one. A job keeps")
-    assert (await wait(api, one, job_id=first)).status == 204  # one of them is told, not both
+    assert (await wait(api, one, job_id=first)).status == 204  # only one of the two is refused
 
 
-async def test_a_child_without_what_its_parent_has_is_waited_for(api: Api) -> None:
+async def test_only_a_concurrency_limit_that_the_parent_fills_is_a_deadlock(api: Api) -> None:
     await api("PATCH", "/v1/queues/default", {"concurrency": 1})
     (parent,) = await begin(api, 1)
     apart = await api.submit(queue="apart")
     assert (await wait(api, parent, job_id=apart)).status == 204
-    await api("POST", "/v1/queues/default/pause")  # who paused it may change the limit, too
+    await api("POST", "/v1/queues/default/pause")  # the operator may still change the limit
     child = await api.submit()
     assert (await wait(api, parent, job_id=child)).status == 204
     await api("POST", "/v1/queues/default/resume")
     assert "needs a place in queue default" in await refusal(api, parent, job_id=child)
     said = await api("PATCH", "/v1/queues/default", {"concurrency": None, "rate": "1/h"})
     assert said.json["concurrency"] is None
-    assert (await wait(api, parent, job_id=child)).status == 204  # time goes on
+    assert (await wait(api, parent, job_id=child)).status == 204  # a rate limit frees up over time
 
 
-async def test_the_job_that_tries_whether_something_is_back(api: Api) -> None:
+async def test_a_breakers_probe_cannot_wait_for_a_job_that_it_blocks(api: Api) -> None:
     one, other = await begin(api, 2)
     await api("POST", "/v1/tasks/t/breaker", {"open": True})
     api.node.raft.state.tables.breakers.start_probe(Subject("breaker", "t"), int(other))
     child = await api.submit()
-    assert (await wait(api, one, job_id=child)).status == 204  # it began before, and tries nothing
+    assert (await wait(api, one, job_id=child)).status == 204  # this job is not the probe
     assert "needs the circuit breaker of t to close" in await refusal(api, other, job_id=child)
 
 
@@ -86,7 +86,7 @@ async def flow(api: Api, *steps: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("more", [{}, {"each": [1, 2, 3]}], ids=["one job", "each"])
-async def test_a_step_of_a_workflow_needs_the_lock_of_who_waits(
+async def test_waiting_for_a_workflow_that_needs_the_waiters_lock_is_refused(
     api: Api, more: dict[str, Any]
 ) -> None:
     (parent,) = await begin(api, 1, locks=["db"])
@@ -104,8 +104,8 @@ async def test_a_step_of_a_workflow_needs_the_lock_of_who_waits(
     assert (await wait(api, parent, workflow_id="999")).status == 404
 
 
-async def test_a_gate_of_tomorrow(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever adds a row to the gates has said who keeps it shut."""
+async def test_a_new_gate_is_covered(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new entry in `GATES` names the jobs that keep it closed, so the detector covers it."""
     (parent,) = await begin(api, 1)
     child = await api.submit()
     assert (await wait(api, parent, job_id=child)).status == 204

@@ -1,4 +1,4 @@
-"""Steps that workers say by their stream: each is saved once, or said again by a request."""
+"""Tests that steps sent as stream frames are saved once, or are left to an HTTP request."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def test_steps_are_saved_by_frames(api: Api, monkeypatch: pytest.MonkeyPat
         first = [[ids[0], 1, 1, b'"a"', b"1"], [ids[1], 1, 1, b'["b",2]', b"{}", 0, 9]]
         await link.send("steps", 7, [*first, [ids[0], 1, 2, b'"c"', b"no JSON"]])
         assert await link.next() == ["saved", 7, [1, 1, 2]]
-        # Said again, by a lost attempt, after that one, of a job that is not there.
+        # A repeat, a step of a wrong attempt, a step after that refusal, and an unknown job.
         others = [[ids[0], 2, 3, b'"d"', b"1"], [ids[0], 1, 3, b'"d"', b"1"]]
         await link.send("steps", 8, [first[1], *others, [999, 1, 1, b'"d"', b"1"]])
         assert await link.next() == ["saved", 8, [1, 0, 0, 0]]
@@ -41,7 +41,7 @@ async def test_steps_are_saved_by_frames(api: Api, monkeypatch: pytest.MonkeyPat
         assert await shown(ids[1]) == [(["b", 2], {})]
 
 
-async def test_functions_begin_by_frames_if_they_have_nothing_behind_them(api: Api) -> None:
+async def test_functions_without_saved_steps_begin_by_a_frame(api: Api) -> None:
     options = [{}, {"keys": {"customer": "one"}}, {}]
     ids = [int(await api.submit(**each)) for each in options]
     async with linked(api) as link:

@@ -1,4 +1,4 @@
-"""Jobs tell what they wait for, and hear when that would be for ever."""
+"""Tests that jobs report what they wait for, and that a wait which would deadlock is refused."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OFFER = {"name": "sh", "slots": 9, "queues": ["default"], "tasks": ["t"]}
 
 
 async def begin(api: Api, **options: Any) -> str:
-    """A job that runs."""
+    """Submits a job, starts it on a new polling worker, and returns its id."""
     worker_id = (await api("POST", "/v1/workers", OFFER)).json["worker_id"]
     job_id: str = await api.submit(**options)
     polled = await api("POST", f"/v1/workers/{worker_id}/poll", {"max": 1, "wait": 5})
@@ -55,12 +55,12 @@ async def test_a_grandchild_needs_what_its_grandparent_has(api: Api) -> None:
         f"job {grandchild} needs lock db; job {parent} has lock db; "
         f"job {parent} waits for job {child}"
     )
-    assert (await wait(api, parent, job_id=child)).status == 204  # one of them is told, not all
+    assert (await wait(api, parent, job_id=child)).status == 204  # only one of the jobs is refused
     assert (await wait(api, parent, job_id=child, is_over=True)).status == 204
     assert (await wait(api, child, job_id=grandchild)).status == 204
 
 
-async def test_a_function_that_has_left_waits_for_what_it_has_called(api: Api) -> None:
+async def test_a_suspended_function_waits_for_the_job_that_it_called(api: Api) -> None:
     parent, function = await begin(api, locks=["db"]), await begin(api)
     value, who = {"job": {"name": "t", "locks": ["db"]}}, {"job_id": function, "attempt": 1}
     called = {**who, "number": 1, "kind": "call", "name": "c", "value": value, "wait": 1}
@@ -89,18 +89,18 @@ async def test_locks_that_jobs_take_by_themselves(api: Api) -> None:
     owner = f"job {parent} at host-1"
     assert (await api("POST", "/v1/locks/db", {"owner": owner})).status == 200
     assert (await wait(api, parent, job_id=child)).status == 204
-    assert (await wait(api, child, lock="db")).status == 204  # it may be given back meanwhile
+    assert (await wait(api, child, lock="db")).status == 204  # the lock may be released meanwhile
     assert (await wait(api, parent, job_id=child, lock_owners=[owner])).status == 204
     said = await refusal(api, child, lock="db")
     assert said == f"job {parent} has lock db; job {parent} waits for job {child}"
-    needs_it = await api.submit(locks=["db"])  # beside the wait in the lock, which will be over
+    needs_it = await api.submit(locks=["db"])  # the earlier wait, inside the lock, will end
     assert (await wait(api, parent, job_id=needs_it)).status == 204
     said = await refusal(api, parent, job_id=needs_it, lock_owners=[owner])
     assert said == f"job {needs_it} needs lock db; job {parent} has lock db"
 
 
-async def test_whoever_may_end_is_waited_for(api: Api) -> None:
-    """One of two owners goes on, and a program may give back what it has."""
+async def test_a_wait_is_allowed_if_a_lock_owner_can_still_release(api: Api) -> None:
+    """The semaphore's second owner keeps running, and an external owner may release its lock."""
     await api("PATCH", "/v1/locks/two", {"size": 2})
     parent = await begin(api, locks=["two"])
     await begin(api, locks=["two"])
@@ -132,12 +132,12 @@ async def test_processes_keep_their_slots(api: Api) -> None:
     assert len((await api("POST", f"/v1/workers/{worker_id}/poll", {"max": 2})).json["jobs"]) == 2
     child = await api.submit()
     assert (await wait(api, one, job_id=child, keeps_slot=True)).status == 204
-    assert (await wait(api, other, job_id=child)).status == 204  # somebody else gets its slot
+    assert (await wait(api, other, job_id=child)).status == 204  # this wait frees its slot
     said = await refusal(api, other, job_id=child, keeps_slot=True)
     assert said.startswith(
         f"job {child} needs a slot of a worker; job {other} has one. A job keeps"
     )
-    assert (await wait(api, one, job_id=child, keeps_slot=True)).status == 204  # that one fails
+    assert (await wait(api, one, job_id=child, keeps_slot=True)).status == 204  # only `other` fails
 
 
 async def test_a_worker_of_an_older_release_does_not_begin_functions_anew(

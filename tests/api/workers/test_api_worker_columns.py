@@ -1,4 +1,4 @@
-"""A worker that speaks columns: like jobs under one head, successes without rows."""
+"""Tests the `columns` extension of the worker stream, which sends jobs and results as columns."""
 
 import pytest
 from api_fakes import serving, until
@@ -7,7 +7,7 @@ from test_api_worker_stream import linked
 from cluster.api.workers import result_commits, stream_websocket
 
 
-async def test_like_jobs_come_under_one_head_and_the_rest_in_rows(api):
+async def test_similar_jobs_come_as_columns_and_the_rest_as_rows(api):
     ids = [int(await api.submit(payload=n, max_retries=2, timeout_seconds=7)) for n in range(4)]
     other = int(await api.submit(payload="other", queue="default", max_retries=1))
     async with linked(api) as link:
@@ -21,7 +21,7 @@ async def test_like_jobs_come_under_one_head_and_the_rest_in_rows(api):
 
 
 @pytest.mark.parametrize("speaks", [[], ["columns"], ["nulls"], ["columns", "nulls"]])
-async def test_null_differs_from_no_payload_for_who_knows_both(api, speaks):
+async def test_null_differs_from_no_payload_only_with_the_nulls_extension(api, speaks):
     jobs = [{"name": "t", "payload": None}, {"name": "t"}] * 4
     await api("POST", "/v1/jobs/batch", jobs)
     async with linked(api) as link:
@@ -32,7 +32,7 @@ async def test_null_differs_from_no_payload_for_who_knows_both(api, speaks):
     assert payloads == [b"null " if "nulls" in speaks else b"null", b"null"] * 4
 
 
-async def test_completed_jobs_are_booked_and_stale_ones_named(api):
+async def test_completed_jobs_are_recorded_and_stale_ones_named(api):
     ids = [int(await api.submit()) for _ in range(3)]
     async with linked(api) as link:
         await link.register(speaks=["columns"])
@@ -74,7 +74,7 @@ async def test_rows_and_columns_share_a_commit(api, node):
 
 
 @pytest.mark.parametrize("kind", ["completed", "done", "failed", "released"])
-async def test_a_frame_with_many_results_is_booked_in_parts_and_answered_once(
+async def test_a_frame_with_many_results_is_committed_in_parts_and_answered_once(
     api, node, monkeypatch, kind
 ):
     monkeypatch.setattr(result_commits, "FRAME_RESULTS_MAX", 2)
@@ -114,7 +114,7 @@ async def test_an_output_that_is_nested_too_deeply_fails_its_job_alone(
         await link.register(speaks=speaks)
         await link.send("credit", 4)
         await link.next()
-        # What is no JSON is shown as text, and nests nothing.
+        # Invalid JSON is shown as text, so it has no nesting depth.
         outputs = [b"[" * 400 + b"]" * 400, DEEP, b"[ " * 700 + b"x", b'"' + b"[" * 2000 + b'"']
         if speaks:
             await link.send("completed", 1, ids, [1] * 4, outputs)

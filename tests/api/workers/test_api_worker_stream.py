@@ -1,4 +1,4 @@
-"""The conversation between a worker and the leader, frame by frame."""
+"""Tests the WebSocket protocol between a worker and the leader, frame by frame."""
 
 import asyncio
 import gc
@@ -82,12 +82,12 @@ async def test_a_worker_registers_takes_jobs_and_reports(api):
 
 
 def lengths(told, kind):
-    """How many fields each frame of that type had."""
+    """Returns the set of field counts of the frames of type `kind`."""
     return {len(frame) for frame in told if frame[0] == kind}
 
 
-async def test_what_came_later_is_left_out_where_it_says_nothing(api):
-    """An empty text is a value to a worker in another language, which would read it as JSON."""
+async def test_empty_trailing_fields_are_omitted(api):
+    """A worker in another language would take an empty string for a value and parse it as JSON."""
     first, second = [int(await api.submit(max_retries=1)) for _ in range(2)]
     async with linked(api) as link:
         told = [await link.register()]
@@ -200,7 +200,7 @@ async def test_progress_and_live_logs_are_shown(api, node):
         assert logs["items"] == [{"attempt": 1, "text": "line 1\n"}]
 
 
-async def test_bye_books_what_came_before_and_deregisters(api, node):
+async def test_bye_commits_earlier_results_and_deregisters(api, node):
     ids = [int(await api.submit()) for _ in range(2)]
     async with linked(api) as link:
         await link.register()
@@ -209,7 +209,7 @@ async def test_bye_books_what_came_before_and_deregisters(api, node):
         await link.send("done", 1, [[ids[0], 1]])
         await link.send("bye")
         assert await link.next() == ["ack", 1, []]
-        assert await link.next() is None  # closed without `moved`, which would call it back
+        assert await link.next() is None  # no `moved`, which would make the worker reconnect
     await until(lambda: not node.app[stream_websocket.CONNECTIONS])
     assert (await api.get("/v1/workers"))["items"] == []
     assert (await api.get(f"/v1/jobs/{ids[0]}"))["status"] == "completed"
@@ -217,7 +217,7 @@ async def test_bye_books_what_came_before_and_deregisters(api, node):
     assert (returned["status"], returned["failures"]) == ("pending", 0)
 
 
-async def test_a_broken_connection_books_what_came_and_starts_the_grace(api, node):
+async def test_a_broken_connection_commits_results_and_marks_the_worker_lost(api, node):
     job_id = int(await api.submit())
     async with linked(api) as link:
         await link.register()
@@ -241,7 +241,7 @@ async def test_a_worker_that_comes_back_keeps_its_running_jobs(api, node):
         running = [[ids[0], 1], [ids[1], 1]]
         frame = await link.register(worker_id="w1", running=running)
         assert frame == ["registered", "w1", 10.0, []]
-        assert await link.next() == ["stop", [[ids[1], 1]]]  # it holds what it has until it ends
+        assert await link.next() == ["stop", [[ids[1], 1]]]  # keeps its resources until it ends
         await link.send("done", 1, [[ids[0], 1]])
         assert await link.next() == ["ack", 1, []]
 
@@ -271,7 +271,7 @@ async def test_an_output_beyond_the_limit_fails_its_job_alone(tmp_path):
         b"",
     ],
 )
-async def test_a_bad_registration_is_told_and_closed(api, first):
+async def test_a_bad_registration_gets_an_error_and_is_closed(api, first):
     async with linked(api) as link:
         await link.socket.send_bytes(first)
         frame = await link.next()
@@ -294,7 +294,7 @@ async def test_a_bad_registration_is_told_and_closed(api, first):
         ["register", {}],
     ],
 )
-async def test_a_malformed_frame_is_told_and_closed(api, frame):
+async def test_a_malformed_frame_gets_an_error_and_is_closed(api, frame):
     async with linked(api) as link:
         await link.register()
         await link.socket.send_bytes(msgspec.msgpack.encode(frame))
@@ -318,7 +318,7 @@ async def test_unknown_frames_and_further_fields_are_ignored(api):
         assert await link.next() == ["ack", 5, []]
 
 
-async def test_a_node_that_stops_leading_sends_its_workers_on(api, node):
+async def test_a_node_that_stops_leading_redirects_its_workers(api, node):
     async with linked(api) as link:
         await link.register()
         node.follow("other", "http://127.0.0.1:1")
@@ -416,9 +416,9 @@ async def test_results_wait_while_the_leader_has_too_much_to_do(api, node, monke
     assert len(calls) == 6
 
 
-async def test_a_connection_that_is_closed_needs_no_collector(api, node):
-    """What is part of a cycle stays for as long as the node runs: the collector looks at what is
-    old once in fifty million objects."""
+async def test_a_closed_connection_is_freed_without_the_garbage_collector(api, node):
+    """A reference cycle would effectively leak, because a node collects its oldest generation only
+    once per fifty million objects."""
     job_id = int(await api.submit())
     gc.collect()
     gc.disable()
@@ -438,7 +438,7 @@ async def test_a_connection_that_is_closed_needs_no_collector(api, node):
         gc.enable()
 
 
-async def test_a_stopping_node_sends_its_workers_on(tmp_path):
+async def test_a_stopping_node_redirects_its_workers(tmp_path):
     async with serving(tmp_path) as api, linked(api) as link:
         await link.register()
         await stream_websocket.close_all(api.node.app)
@@ -466,7 +466,7 @@ def test_only_the_beginning_of_a_frame_tells_its_type():
         decode(packed(["heartbeat", *bytes(100_000)]))
 
 
-async def test_a_node_that_leads_again_keeps_no_pieces_without_those_before_them(api, node):
+async def test_a_reelected_leader_drops_chunks_whose_predecessors_it_lacks(api, node):
     job_id = int(await api.submit())
     async with linked(api) as link, linked(api) as again:
         assert "pieces" in (await link.register(speaks=["pieces"]))[4]
@@ -477,7 +477,7 @@ async def test_a_node_that_leads_again_keeps_no_pieces_without_those_before_them
         node.follow(None)
         node.registry._to_redirect.clear()  # The redirect is still on its way.
         node.lead()
-        await link.send("pieces", 2, [[job_id, 1, 3, [b"3"]]])  # has not heard that it should leave
+        await link.send("pieces", 2, [[job_id, 1, 3, [b"3"]]])  # sent before the redirect arrives
         await link.send("done", 3, [[999, 1]])
         assert await link.next() == ["ack", 3, [999]]
         await again.register(worker_id="w1", running=[[job_id, 1]])

@@ -1,4 +1,4 @@
-"""Workers that speak plain HTTP, and looking after workers of any kind."""
+"""Tests workers that poll over plain HTTP, and the routes that manage workers of any kind."""
 
 import asyncio
 
@@ -87,7 +87,7 @@ async def test_a_worker_may_say_what_attempts_have_used(api, says_who):
         assert (await api.get(f"/v1/jobs/{job_id}"))["cost"]["used"] == [expected]
 
 
-async def test_a_worker_of_any_kind_is_spoken_for(api, node):
+async def test_heartbeats_report_blocked_workers_and_overrunning_jobs(api, node):
     worker_id = await enlist(api)
     beat = f"/v1/workers/{worker_id}/heartbeat"
     answer = await api("POST", beat, {"blocked_seconds": 12.5})
@@ -109,8 +109,8 @@ async def test_a_worker_of_any_kind_is_spoken_for(api, node):
     assert (gone.status, gone.code) == (404, "unknown_worker")
 
 
-async def test_who_has_given_up_polling_gets_no_job(api):
-    """It goes to a client that is there, and keeps its attempt."""
+async def test_an_abandoned_poll_gets_no_job(api):
+    """The job goes to a connected worker, and loses no attempt."""
     gone, here = await enlist(api), await enlist(api)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.05):
@@ -149,7 +149,7 @@ async def test_polling_waits_for_the_first_job(api):
     assert [job["job_id"] for job in await waiting] == [job_id]
 
 
-async def test_no_worker_runs_more_than_its_slots_twice_over(api):
+async def test_a_heartbeat_lists_at_most_20000_running_jobs(api):
     worker_id = await enlist(api)
     held = [{"job_id": "1", "attempt": 1}]
     for count, status in ((20_000, 200), (20_001, 422)):
@@ -168,14 +168,14 @@ async def test_a_heartbeat_names_what_to_stop(api):
     beat = await api("POST", f"/v1/workers/{worker_id}/heartbeat", {"running": running})
     cancelled = [{"job_id": ids[0], "attempt": 1}]
     assert beat.json == {"cancel": cancelled, "stop": [], "drain": False}
-    assert api.node.raft.state.tables.stopping  # what it holds is its own until it has ended
+    assert api.node.raft.state.tables.stopping  # the job holds its resources until it has ended
     await api("POST", f"/v1/workers/{worker_id}/drain")
     beat = await api("POST", f"/v1/workers/{worker_id}/heartbeat", {"running": running[1:]})
     assert beat.json == {"cancel": [], "stop": [], "drain": True}
     assert not api.node.raft.state.tables.stopping
 
 
-async def test_a_new_leader_asks_for_what_was_said_to_the_last_one(api):
+async def test_a_new_leader_asks_workers_to_report_again(api):
     worker_id = await enlist(api)
     job_id = await api.submit()
     await poll(api, worker_id, wait=5)
@@ -201,7 +201,7 @@ async def test_leaving_hands_jobs_back(api):
 
 
 async def running_job(api, **fields):
-    """A job that some worker is at."""
+    """Submits a job, starts it on a fake worker, and returns its id."""
     job_id = await api.submit(**fields)
     worker = await api.worker()
     await worker.take()
@@ -256,7 +256,7 @@ async def test_only_the_current_attempt_counts(api, action, body):
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] == "running"
 
 
-async def test_who_holds_the_job_need_not_name_the_attempt(api, node):
+async def test_the_attempt_may_be_omitted_while_it_is_unambiguous(api, node):
     worker_id = await enlist(api)
     job_id = await api.submit(retry={"strategy": "fixed", "base_seconds": 0.1, "jitter": False})
     path = f"/v1/jobs/{job_id}"
@@ -283,7 +283,7 @@ async def test_who_holds_the_job_need_not_name_the_attempt(api, node):
     assert (unknown.status, unknown.code) == (404, "unknown_job")
 
 
-async def test_who_holds_the_job_hands_it_back_without_its_attempt(api):
+async def test_a_job_can_be_released_without_naming_its_attempt(api):
     job_id = await running_job(api)
     assert (await api("PUT", f"/v1/jobs/{job_id}/release", {})).status == 204
     events = (await api.get(f"/v1/jobs/{job_id}/timeline"))["events"]
@@ -291,7 +291,7 @@ async def test_who_holds_the_job_hands_it_back_without_its_attempt(api):
 
 
 async def test_after_a_lost_worker_the_caller_has_to_say_who_it_is(api, node):
-    """The lost one may be alive, and still report on what others do by now."""
+    """The lost worker may be alive, and may report on a job that another worker now runs."""
     first = await enlist(api)
     job_id = await api.submit(retry={"strategy": "fixed", "base_seconds": 0.1, "jitter": False})
     assert await poll(api, first, wait=5)
@@ -337,7 +337,7 @@ async def test_an_output_beyond_the_limit_is_refused(api, node):
     ("method", "action"),
     [("GET", ""), ("DELETE", ""), ("POST", "/drain"), ("POST", "/poll"), ("POST", "/heartbeat")],
 )
-async def test_no_worker_is_unknown(api, method, action):
+async def test_an_unknown_worker_id_gives_404(api, method, action):
     for worker_id in ("w99", "7", "wx", "w", "w٣", "w" + "9" * 30):
         answer = await api(method, f"/v1/workers/{worker_id}{action}")
         assert (answer.status, answer.code, worker_id) == (404, "unknown_worker", worker_id)

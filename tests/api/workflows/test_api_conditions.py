@@ -1,4 +1,4 @@
-"""Steps that ask what an earlier one returned, and a time for the whole workflow."""
+"""Tests workflow steps with conditions on earlier outputs, and the timeout of a workflow."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BIG = {"step": "sum", "when": {"pointer": "/total", "op": ">", "value": 100}}
 SMALL = {"step": "sum", "when": {"pointer": "/total", "op": "<=", "value": 100}}
 
 
-async def test_what_a_step_returned_chooses_the_way(api: Api) -> None:
+async def test_a_steps_output_chooses_the_branch(api: Api) -> None:
     await anybody(api)
     flow = await begin(
         api, {"id": "sum"}, {"id": "left", "after": [BIG]}, {"id": "right", "after": [SMALL]}
@@ -45,7 +45,7 @@ async def test_what_a_step_returned_chooses_the_way(api: Api) -> None:
         ),
     ],
 )
-async def test_a_condition_that_says_nothing_is_refused_in_its_place(
+async def test_an_invalid_condition_is_refused_with_its_pointer(
     api: Api, after: dict[str, Any], pointer: str
 ) -> None:
     steps = [
@@ -57,7 +57,7 @@ async def test_a_condition_that_says_nothing_is_refused_in_its_place(
     assert (refused.status, refused.json["errors"][0]["pointer"]) == (422, pointer)
 
 
-async def test_older_members_are_not_asked_to_judge(api: Api) -> None:
+async def test_conditions_and_timeouts_need_feature_level_7(api: Api) -> None:
     api.node.set_level(LEVEL_7 - 1)
     steps = [{"id": "sum", "name": "t"}, {"id": "b", "name": "t", "after": [BIG]}]
     for body in ({"steps": steps}, {"steps": steps[:1], "timeout_seconds": 5}):

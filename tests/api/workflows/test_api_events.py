@@ -46,7 +46,7 @@ async def test_what_cannot_be_waited_for_is_refused(api: Api, step: Any, pointer
     assert (refused.status, refused.pointer) == (422, pointer)
 
 
-async def test_an_event_is_as_small_as_a_result(api: Api) -> None:
+async def test_an_event_payload_has_the_size_limit_of_a_result(api: Api) -> None:
     large = await api("POST", "/v1/events/a", {"payload": "x" * 70_000})
     assert (large.status, large.code) == (413, "payload_too_large")
 

@@ -1,4 +1,4 @@
-"""Steps whose tasks say what follows their end, as any job may."""
+"""Tests workflow steps that have follow-up jobs (`on_success`, `on_failure`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from test_api_workflows import anybody, begin, end
 ALERT = {"name": "alert", "payload": {"to": "ann"}, "max_retries": 0}
 
 
-async def test_what_follows_a_step_is_no_part_of_the_workflow(api: Api) -> None:
+async def test_follow_up_jobs_are_not_steps_of_the_workflow(api: Api) -> None:
     await anybody(api)
     flow = await begin(
         api,
@@ -31,7 +31,7 @@ async def test_what_follows_a_step_is_no_part_of_the_workflow(api: Api) -> None:
     assert (shown["status"], len(shown["steps"])) == ("failed", 2)
 
 
-async def test_each_item_is_followed(api: Api) -> None:
+async def test_each_item_has_its_own_follow_up_job(api: Api) -> None:
     await anybody(api)
     await begin(api, {"id": "shrink", "each": ["a", "b"], "on_failure": ALERT})
     await end(api, "shrink", error="broken")
@@ -40,7 +40,7 @@ async def test_each_item_is_followed(api: Api) -> None:
     assert not api.node.raft.state.tables.jobs
 
 
-async def test_older_members_are_not_asked_for_it(api: Api) -> None:
+async def test_follow_ups_of_steps_are_refused_at_feature_level_8(api: Api) -> None:
     api.node.set_level(8)
     step: dict[str, Any] = {"id": "a", "name": "t", "on_failure": ALERT}
     refused = await api("POST", "/v1/workflows", {"name": "w", "steps": [step]})

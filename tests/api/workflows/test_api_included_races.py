@@ -16,7 +16,7 @@ NEXT = {"id": "next", "name": "report", "after": ["inner"]}
 
 
 async def run(api: Api, steps: list[dict[str, Any]], *tasks: str) -> Any:
-    """The workflow after the jobs of these tasks have completed, in this order."""
+    """Starts a workflow, completes one job per task in order, and returns the workflow."""
     await anybody(api)
     flow = await api("POST", "/v1/workflows", {"name": "flow", "steps": steps})
     assert flow.status == 201, flow

@@ -1,4 +1,4 @@
-"""What the OpenAPI document says of steps is what the API takes."""
+"""Tests that the OpenAPI schema of workflow steps allows exactly the steps that the API accepts."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_steps_against_the_document_are_refused(api: Api, step: dict[str, 
 
 
 async def judged(api: Api, step: dict[str, Any]) -> tuple[bool, int]:
-    """Whether the document allows it, and what the API answers."""
+    """Returns whether the schema allows the step, and the status with which the API responds."""
     step = {"id": "a", **step}
     components = (await api.get("/openapi.json"))["components"]
     schema = {"$ref": "#/components/schemas/StepRequest", "components": components}

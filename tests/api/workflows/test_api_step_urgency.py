@@ -1,4 +1,4 @@
-"""A step that a more urgent one waits for is as urgent as that one."""
+"""Tests priority inheritance: a step gets the priority of a more urgent step that waits for it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Graphs of jobs over HTTP: what is refused, what flows on, and what a page shows."""
+"""Tests workflows (DAGs of jobs) over HTTP: validation, data flow, compensation and nesting."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NAMES = (
 
 
 async def end(api: Api, name: str, **how: object) -> Any:
-    """The next job of this name ends as soon as it runs; its payload."""
+    """Waits for a job of task `name` to run, completes or fails it, and returns its payload."""
     live = api.node.raft.state.tables.jobs
 
     def running() -> list[int]:
@@ -143,7 +143,7 @@ async def test_a_failed_order_is_undone(api: Api) -> None:
 
 
 async def test_undo_jobs_have_the_priority_and_keys_of_their_workflow(api: Api) -> None:
-    """Also of items, of steps inside of another, and after a retry; their own come first."""
+    """This covers items, nested steps and retries. An undo job's own values take precedence."""
     await anybody(api)
     refund = {"name": "refund"}
     own = {**refund, "priority": 9, "keys": {"api": "x", "customer": "c2"}}
@@ -327,8 +327,8 @@ async def test_the_first_steps_of_inner_workflows_wait_for_what_the_outer_one_do
     assert (over["status"], over["steps"][-1]["output"]) == ("completed", {"find": 1, "right": 2})
 
 
-def test_hundreds_of_workflows_inside_of_each_other_let_others_run() -> None:
-    """Each adds its own to all steps inside of it, which takes a second."""
+def test_flattening_deeply_nested_workflows_yields_after_each_step() -> None:
+    """Each level adds its options to all steps inside it, which takes about a second in total."""
     steps = [StepRequest(id="a", name="a")]
     for _ in range(200):
         steps = [StepRequest(id="a", workflow=steps), StepRequest(id="b", name="b")]

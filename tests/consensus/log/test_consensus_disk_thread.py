@@ -1,4 +1,4 @@
-"""Who hears when of a write: the loop waits a moment for a small one, and never for a slow disk."""
+"""Tests that the event loop waits briefly for a small journal write, but not for a slow disk."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Written:
         )
 
     async def write(self, batch: Batch) -> bool:
-        """Whether that was all it took."""
+        """Writes the batch, and returns whether it was durable as soon as the call returned."""
         self.disk.write(batch)
         at_once = batch in self.durable
         await until(lambda: batch in self.durable)
@@ -70,7 +70,7 @@ async def test_the_loop_waits_for_what_is_small(monkeypatch: pytest.MonkeyPatch)
     assert written.errors == []
 
 
-async def test_the_loop_waits_for_nothing_behind_what_it_has_not_heard_of(
+async def test_the_loop_does_not_wait_while_an_earlier_write_is_pending(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     written, batches = Written(monkeypatch), [batch_of(2, 200), batch_of(3), batch_of(4)]
@@ -112,10 +112,10 @@ async def test_a_disk_that_was_slow_is_waited_for_again_in_a_while(
     written.disk.close()
 
 
-async def test_a_report_that_comes_as_patience_ends_is_heard_once(
+async def test_a_write_that_ends_just_at_the_timeout_is_reported_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The thread takes the loop for one that still waits, and tells nobody."""
+    """The disk thread assumes that the loop is still waiting, and so posts no callback."""
     written = Written(monkeypatch)
 
     class Late(queue.SimpleQueue[Any]):

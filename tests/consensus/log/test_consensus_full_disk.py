@@ -1,4 +1,4 @@
-"""A full disk is the one fault of a disk that passes: nobody dies of it, nothing is lost by it."""
+"""Tests that a full disk, the only recoverable disk fault, stops no node and loses no data."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_what_did_not_fit_is_written_when_there_is_space_and_nothing_is_lost() -
 
 
 async def test_an_idle_disk_thread_tries_again_when_a_write_does_not_fit() -> None:
-    """Nobody else wakes it: a node without space is sent nothing more."""
+    """Nothing else wakes the thread, because a node without space is sent no more entries."""
     rig, _ = a_rig(capacity_bytes=1 << 30)
     durable: asyncio.Queue[Batch] = asyncio.Queue()
     errors: list[str] = []
@@ -113,7 +113,7 @@ async def test_an_idle_disk_thread_tries_again_when_a_write_does_not_fit() -> No
 
 @pytest.mark.parametrize("room", range(0, 2000, 61))
 def test_a_disk_that_fills_at_any_byte_keeps_every_promise(room: int) -> None:
-    """Also where space cannot be taken in advance: then a write stops in the middle."""
+    """This holds without preallocation too, where a write can stop partway."""
     rig, commit = a_rig(capacity_bytes=1 << 30)
     rig.storage.allocate = lambda descriptor, size: False  # type: ignore[method-assign]
     rig.vote(1, "a:1")
@@ -162,7 +162,7 @@ def test_a_follower_without_space_follows_but_takes_nothing(make: MakeWorld) -> 
 
 
 def test_a_follower_without_space_takes_back_no_acknowledgement(make: MakeWorld) -> None:
-    """Its conflicting tail stays for a while; what lies before it was acknowledged and stands."""
+    """The conflicting tail stays for a while. The acknowledged entries before it remain valid."""
     world = make()
     world.connect("b:1", "c:1")
     tail = [command(text, index, 1) for index, text in enumerate("wxyz", 2)]
@@ -206,7 +206,7 @@ def test_a_leader_without_space_refuses_and_names_the_reason(make: MakeWorld) ->
     assert outcomes_of(world) == [(ProposalOutcome.REFUSED, f"{DISK_FULL}: on the leader, a:1")]
     world.disk.is_full = False
     world.run()
-    assert outcomes_of(world) == []  # on its way
+    assert outcomes_of(world) == []  # accepted, and still pending
 
 
 def test_a_leader_names_a_successor_that_has_space(make: MakeWorld) -> None:
@@ -214,13 +214,13 @@ def test_a_leader_names_a_successor_that_has_space(make: MakeWorld) -> None:
     world.win_election("b:1", "c:1")
     world.disk.is_full = True
     world.run()
-    assert world.core.space.transfer_target() is None  # it may pass at once
+    assert world.core.space.transfer_target() is None  # the disk may have space again soon
     world.receive("b:1", NoSpace(1))
     world.pass_time(0.25)
     world.receive("b:1", NoSpace(1))
     world.acknowledge("c:1", 1)
     assert world.core.space.transfer_target() == "c:1"
-    assert world.core.space.transfer_target() is None  # not again and again
+    assert world.core.space.transfer_target() is None  # a transfer is not retried at once
 
 
 def test_a_leader_refuses_while_a_majority_has_no_space(make: MakeWorld) -> None:
@@ -230,7 +230,7 @@ def test_a_leader_refuses_while_a_majority_has_no_space(make: MakeWorld) -> None
     assert outcomes_of(world) == []
     world.receive("c:1", NoSpace(1))
     assert outcomes_of(world) == [(ProposalOutcome.REFUSED, f"{DISK_FULL}: on b:1, c:1")]
-    for _ in range(30):  # nobody says it any more, but all are alive
+    for _ in range(30):  # followers are alive and no longer report NoSpace
         world.pass_time(0.05)
         world.acknowledge("b:1", world.journal.last_index)
     assert outcomes_of(world) == []
@@ -255,7 +255,7 @@ def test_entries_are_not_pressed_on_a_follower_without_space(make: MakeWorld) ->
 
 
 def counts(world: World, peer: str) -> list[int]:
-    """Entries per message, without heartbeats."""
+    """Returns the number of entries in each message to `peer`, without heartbeats."""
     return [m.count for m in world.sent_to(peer) if isinstance(m, Append) and m.count]
 
 
@@ -307,7 +307,7 @@ async def write_until_full(cluster: Cluster, node: TestNode) -> list[bytes]:
 
 
 async def commit_when_possible(cluster: Cluster, entry: bytes) -> None:
-    """The word of a member that is full holds for a second after it has space again."""
+    """Retries until applied. A NoSpace report counts for a second after space is freed."""
     while True:
         outcome, _ = await (await cluster.leader()).propose(entry)
         if outcome is ProposalOutcome.APPLIED:
@@ -369,7 +369,7 @@ async def test_a_full_cluster_refuses_clearly_and_recovers(cluster: Cluster) -> 
 
 
 async def test_a_disk_that_fills_for_good_ends_in_no_wrong_answer(cluster: Cluster) -> None:
-    """No space, not even what was set aside: nothing is acknowledged that is not on disk."""
+    """Even the reserved space is gone. No entry may be acknowledged that is not on disk."""
     leader = await cluster.leader()
     for node in cluster.nodes:
         node.consensus._disk._files.write = never  # type: ignore[union-attr, method-assign]

@@ -1,4 +1,4 @@
-"""A leader whose disk is full writes nothing by itself, changes of members included."""
+"""Tests that a leader with a full disk appends no entries of its own, such as promotions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from consensus_world import World
 
 
-def test_a_leader_without_space_gives_nobody_a_vote(
+def test_a_leader_without_space_promotes_no_joining_member(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path)

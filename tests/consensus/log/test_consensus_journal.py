@@ -1,4 +1,4 @@
-"""What the journal holds after crashes at every point, and what it must refuse."""
+"""Tests what the journal recovers after a crash at any point, and which damage it refuses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ State = tuple[list[tuple[bytes, int, int]], int, str | None]
 
 
 class InlineDisk:
-    """Durable at once, or when `finish()` is called if `held`."""
+    """A disk whose writes are durable at once, or in `finish()` if `held` is set."""
 
     def __init__(self, files: SegmentFiles, journal: Journal) -> None:
         self.files = files
@@ -132,7 +132,7 @@ def test_every_bit_flip_before_the_last_batch_refuses_to_start(tmp_path: Path) -
 
 
 def test_every_bit_flip_refuses_to_start_once_the_journal_was_idle(tmp_path: Path) -> None:
-    """Without the mark beside it, damage to the very last batch would pass for a torn write."""
+    """Without `durable.mark`, damage to the last batch would be taken for a torn write."""
     journal, disk = open_journal(tmp_path / "j", segment_bytes=1000, fsync=True)
     journal.setCurrentTerm(3, "b:1")
     append(journal, 3, term=3)
@@ -318,7 +318,7 @@ def test_another_clusters_segment_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_snapshot_that_outran_the_journal_brings_its_term_along(tmp_path: Path) -> None:
-    """A crash while the disk of the journal hung: the received file is durable, its term is not."""
+    """The node crashed while the journal's disk hung: the snapshot is durable, its term is not."""
     journal, disk = open_journal(tmp_path / "j")
     journal.setCurrentTerm(4, "b:1")
     append(journal, 3, term=4)
@@ -334,7 +334,7 @@ def test_a_snapshot_that_outran_the_journal_brings_its_term_along(tmp_path: Path
 
 
 def test_indexes_and_terms_beyond_32_bits_survive_a_restart(tmp_path: Path) -> None:
-    """B9: nothing on disk is as narrow as the library's offsets."""
+    """B9: no field on disk is limited to 32 bits, as the library's offsets are."""
     far, late = 1 << 40, 1 << 35
     _, disk = open_journal(tmp_path / "j")
     disk.close()
@@ -354,7 +354,7 @@ def test_what_was_committed_and_durable_here_is_known_after_a_restart(tmp_path: 
     append(journal, 3, term=0)
     journal.setRaftCommitIndex(3)
     disk.files.note_durable()
-    journal.setRaftCommitIndex(9)  # a leader's word of what is not here yet
+    journal.setRaftCommitIndex(9)  # the leader has committed entries that are not here yet
     disk.files.note_durable()
     disk.close()
     again, _ = open_journal(tmp_path)
@@ -364,7 +364,7 @@ def test_what_was_committed_and_durable_here_is_known_after_a_restart(tmp_path: 
     assert again.getRaftCommitIndex() == 1
 
 
-def test_nothing_is_noted_of_a_life_that_may_not_come_to_be(tmp_path: Path) -> None:
+def test_no_commit_index_is_stored_before_the_first_command(tmp_path: Path) -> None:
     journal, disk = open_journal(tmp_path, fsync=True)
     disk.files.get_commit_index = journal.durable_commit_index
     journal.add(NO_OP, 2, 1)

@@ -1,4 +1,4 @@
-"""Old journal files and snapshots go to a folder of their own, and leave it in time."""
+"""Tests that old journal segments and snapshots move to the `past` folder, and are pruned there."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def test_the_whole_log_can_be_read_though_the_node_has_dropped_most(tmp_pa
 
 
 def kept(folder: Path, snapshots: int, age_s: float = 0, size: int = 100) -> LogArchive:
-    """Each with two files of the journal behind it."""
+    """Builds an archive of `snapshots` snapshots, each followed by two journal segments."""
     (folder / "journal").mkdir()
     found = LogArchive(folder, 1 << 30, DAY_S)
     for n in range(snapshots):
@@ -51,28 +51,28 @@ def kept(folder: Path, snapshots: int, age_s: float = 0, size: int = 100) -> Log
     return found
 
 
-def test_what_is_too_old_leaves_with_the_log_that_only_it_needs(tmp_path: Path) -> None:
+def test_old_snapshots_are_pruned_with_the_log_that_only_they_need(tmp_path: Path) -> None:
     kept(tmp_path, 5, 0.45 * DAY_S).prune()
     found = list_archive(tmp_path / FOLDER)
     assert [each.index for each in found.snapshots] == [45, 65, 85]  # 45 was the state a day ago
     assert found.segments[0].base_index == 42
 
 
-def test_what_is_too_much_leaves(tmp_path: Path) -> None:
+def test_the_archive_is_pruned_to_its_size_limit(tmp_path: Path) -> None:
     keeper = kept(tmp_path, 5)
     keeper._bytes_max = 700
     keeper.prune()
     assert [each.index for each in list_archive(tmp_path / FOLDER).snapshots] == [65, 85]
 
 
-def test_a_full_disk_gets_all_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clear_removes_the_whole_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     keeper = kept(tmp_path, 3)
     assert keeper.clear()
     assert not keeper.clear()
     assert list_archive(tmp_path / FOLDER) == ([], [])
 
 
-def test_what_stands_before_a_gap_is_of_no_use(tmp_path: Path) -> None:
+def test_files_before_a_gap_are_not_listed(tmp_path: Path) -> None:
     keeper = kept(tmp_path, 3)
     found = list_archive(tmp_path / FOLDER)
     found.segments[2].path.unlink()

@@ -1,4 +1,4 @@
-"""A leader whose data folder a member does not know: that member is behind, and must catch up."""
+"""Tests a leader that is refused by a lagging member, which does not know the leader's folder."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from consensus_world import World
 from cluster.consensus.network.mesh import Refused
 
 
-def test_a_leader_whose_folder_a_member_doubts_makes_way_for_one_whom_it_knows(
+def test_a_leader_whose_folder_a_member_doubts_hands_over_to_another_node(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Who missed the entries that bind a new folder takes them from nobody but a node it knows."""
+    """A member that missed the entries which bind a new folder accepts only a leader it knows."""
     world = World(monkeypatch, tmp_path)
     world.win_election("b:1")
     for peer in ("b:1", "c:1"):
@@ -26,13 +26,13 @@ def test_a_leader_whose_folder_a_member_doubts_makes_way_for_one_whom_it_knows(
         world.acknowledge("b:1", world.journal.last_index)
         return world.core.doubts.transfer_target()
 
-    assert refuse_and_wait(0.1) is None  # it may hear of the folder in a moment
+    assert refuse_and_wait(0.1) is None  # the member may learn of the folder soon
     assert refuse_and_wait(0.5) == "b:1"
-    assert refuse_and_wait(0.1) is None  # once is enough for a while
+    assert refuse_and_wait(0.1) is None  # a transfer is not retried at once
     assert not world.fatal
 
 
-def test_who_answers_again_doubts_no_more(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_reply_ends_a_members_doubt(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     world = World(monkeypatch, tmp_path)
     world.win_election("b:1")
     world.network.inbox.append(Refused("c:1", "folder_in_doubt"))

@@ -1,4 +1,4 @@
-"""Two lives of one cluster: same members, same secret, same id, another log."""
+"""Tests that two incarnations of a cluster (same members, secret and id, other log) never mix."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ LEFT_OVER = "left over from an earlier incarnation"
 
 
 def restore(config: ConsensusConfig) -> None:
-    """What `quorate backup restore` does, alike on each of the members."""
+    """Does to one member what `quorate backup restore` does, with the same backup for all."""
     shutil.rmtree(config.data_dir, ignore_errors=True)
     machine = ListMachine()
     machine.entries = [b"backup"]
@@ -94,7 +94,7 @@ async def test_a_node_left_over_from_the_first_restore_is_refused(tmp_path: Path
         assert left_over.machine.entries == own[: len(left_over.machine.entries)]
         await left_over.consensus.stop()
         await commit(second, b"unharmed")
-        # The cure that it names: it is a member already, so nobody has to add it.
+        # Apply the fix that the error names. The node is still a member, so nobody has to add it.
         shutil.rmtree(left_over.config.data_dir)
         await cluster.restart(0, join=True)
         await commit(cluster.nodes, b"whole again")
@@ -118,7 +118,7 @@ async def test_a_node_left_over_from_a_cluster_that_began_anew_is_refused(tmp_pa
         await commit(second, b"unharmed")
 
 
-async def test_a_restored_node_that_never_met_a_leader_takes_any_life(tmp_path: Path) -> None:
+async def test_a_restored_node_without_an_incarnation_joins_any(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as cluster:
         await stop(cluster, 0, 1, 2)
         for node in cluster.nodes:
@@ -133,9 +133,9 @@ async def test_a_restored_node_that_never_met_a_leader_takes_any_life(tmp_path: 
         assert len(lives) == 1 and "" not in lives
 
 
-async def test_when_both_lives_find_a_majority_at_once_one_of_them_goes_on(tmp_path: Path) -> None:
-    """Node 0 is of the first life, node 1 restored anew; node 2 has met no leader and goes with
-    either."""
+async def test_of_two_competing_incarnations_only_one_goes_on(tmp_path: Path) -> None:
+    """Node 0 belongs to the first incarnation, and node 1 is restored again. Node 2 has never met a
+    leader, so it can join either."""
     cluster = Cluster(tmp_path, 3)
     try:
         for node in cluster.nodes:
@@ -172,14 +172,14 @@ class RestoredNet(Net):
         return moved
 
     def bury(self) -> None:
-        """A node that has stopped for good is no more there."""
+        """Takes down the nodes that have stopped with a fatal error, and records why."""
         for node in list(self.nodes.values()):
             if node.fatal:
                 self.ended[node.id[0]] = node.fatal[0]
                 self.crash(node.id[0])
 
     def stumble(self, steps: int) -> None:
-        """Messages, disks and time move by chance, each at its own pace, as on a busy machine."""
+        """Delivers messages, finishes writes and advances time in random order, as under load."""
         for _ in range(steps):
             match self.rng.random():
                 case chance if chance < 0.7:
@@ -197,7 +197,7 @@ class RestoredNet(Net):
             self.bury()
 
     def settle(self, seconds: float) -> None:
-        """Everything works again."""
+        """Runs for `seconds` with all links working."""
         for _ in range(round(seconds / 0.1)):
             self.connect_all()
             self.pass_time(0.1)
@@ -219,11 +219,12 @@ class RestoredNet(Net):
 
 
 @pytest.mark.parametrize("seed", [16, 18, 24, 28, 30, 38])
-def test_no_pace_of_messages_and_disks_mixes_two_lives(
+def test_no_order_of_messages_and_writes_mixes_two_incarnations(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, seed: int
 ) -> None:
-    """As above; c has met no leader. When terms alone told entries apart, each of these seeds ended
-    with two nodes that had applied different entries, or with one that had changed its life."""
+    """The scenario of the previous test, where c has met no leader. If only terms tell entries
+    apart, each of these seeds makes two nodes apply different entries, or one change its
+    incarnation."""
     net = RestoredNet(monkeypatch, tmp_path, seed=seed)
     net.restart("a")
     net.restart("b")
@@ -242,10 +243,10 @@ def test_no_pace_of_messages_and_disks_mixes_two_lives(
     assert [node.applied for node in net.nodes.values()] == [[*before, b"last"]] * 2
 
 
-# Entries of two lives with the same index and term ------------------------------------------------
+# Entries of two incarnations with the same index and term -----------------------------------------
 
 
-def test_a_log_without_a_life_keeps_nothing_that_its_leaders_log_lacks(
+def test_a_log_without_a_settled_incarnation_is_replaced_by_the_leaders(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path)
@@ -261,7 +262,7 @@ def test_a_log_without_a_life_keeps_nothing_that_its_leaders_log_lacks(
     assert world.network.told_life == "one" and not world.fatal
 
 
-def test_a_name_that_differs_gives_way_when_entries_come_one_by_one(
+def test_another_incarnation_id_is_replaced_when_entries_come_one_by_one(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path)
@@ -276,7 +277,7 @@ def test_a_name_that_differs_gives_way_when_entries_come_one_by_one(
     assert world.journal[1:] == log and world.machine.entries == [b"job"]
 
 
-def test_a_node_follows_and_elects_nobody_whose_log_lacks_its_life(
+def test_a_node_follows_and_elects_nobody_whose_log_lacks_its_incarnation(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     log = log_of(NO_OP, config_entry(NAMED), PROPOSAL)
@@ -290,10 +291,10 @@ def test_a_node_follows_and_elects_nobody_whose_log_lacks_its_life(
     assert world.receive("b:1", PreVote(2, 9, 2, 1, "one")) == [PreVoteReply(1, 1, True)]
 
 
-def test_whoever_only_tried_to_begin_a_life_makes_way_for_one_with_a_past(
+def test_a_node_without_an_incarnation_votes_for_one_that_has_committed_one(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Its terms are higher, but it would get no vote itself: nobody could lead the two."""
+    """The voter's log has higher terms, but it cannot win itself, so neither node could lead."""
     world = World(monkeypatch, tmp_path, entries=[(NO_OP, 2, 7)], term=7)
     world.connect("b:1", "c:1")
     question, request = PreVote(8, 4, 1, 1, "one"), RequestVote(8, 4, 1, False, "one")
@@ -303,7 +304,7 @@ def test_whoever_only_tried_to_begin_a_life_makes_way_for_one_with_a_past(
     assert world.receive("b:1", request) == [VoteReply(8)]
 
 
-# What a folder says of itself ---------------------------------------------------------------------
+# The incarnation that a data folder announces -----------------------------------------------------
 
 
 def log_of(*commands: bytes) -> list[tuple[bytes, int, int]]:
@@ -342,14 +343,14 @@ UNNAMED_ENTRY = b"\x20" + msgspec.msgpack.encode(
         ),
     ],
 )
-def test_a_folder_says_its_life_once_its_name_is_committed(
+def test_a_node_announces_its_incarnation_once_that_is_committed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, commands: list[bytes], said: str
 ) -> None:
     world = World(monkeypatch, tmp_path, entries=log_of(*commands), term=1)
     assert world.network.told_life == said
 
 
-def test_a_name_that_was_not_committed_gives_way_to_the_next_leaders(
+def test_an_uncommitted_incarnation_is_replaced_by_the_next_leaders(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path, entries=log_of(NO_OP, config_entry(NAMED)), term=1)
@@ -367,7 +368,7 @@ def test_a_name_that_was_not_committed_gives_way_to_the_next_leaders(
     )
 
 
-def test_a_leader_takes_nothing_before_the_life_has_its_name(
+def test_a_leader_appends_no_proposal_before_its_incarnation_is_committed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path)
@@ -384,7 +385,7 @@ def test_a_leader_takes_nothing_before_the_life_has_its_name(
     assert world.network.told_life == world.core.member_tracker.current.incarnation != ""
 
 
-def test_a_leader_of_an_unnamed_life_takes_the_name_that_others_know(
+def test_a_leader_of_an_unnamed_incarnation_takes_the_name_that_others_know(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path, entries=log_of(UNNAMED_ENTRY, PROPOSAL), term=1)
@@ -395,11 +396,11 @@ def test_a_leader_of_an_unnamed_life_takes_the_name_that_others_know(
     assert world.core.member_tracker.current.incarnation == "known"
 
 
-def test_a_life_that_an_earlier_release_forgot_gets_its_name_again(
+def test_an_incarnation_that_an_earlier_release_forgot_gets_the_same_name(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Upgraded, taken back and upgraded again: some logs have the first name, and no leader may
-    give another one."""
+    """After an upgrade, a downgrade and another upgrade, some logs still have the first name, so
+    every leader must derive the same one."""
     names = []
     for leader_knows in ("nobody", "the folders of others"):
         world = World(
@@ -436,16 +437,16 @@ def test_members_of_an_earlier_release_leave_the_name_out_and_it_stays(
         ("one", UNNAMED, True, False),  # it was away during the upgrade
         ("one", UNNAMED, False, True),
         ("", "two", False, False),
-        (UNNAMED, "two", False, False),  # whoever has the name knows whether this folder is known
+        (UNNAMED, "two", False, False),  # the side that has the name checks the folder
     ],
 )
-def test_which_lives_are_apart(
+def test_which_incarnations_count_as_different(
     own: str, theirs: str | None, is_bound: bool, expected: bool
 ) -> None:
     assert are_different_incarnations(own, theirs, is_bound=is_bound) is expected
 
 
-def test_only_a_majority_of_another_life_ends_a_node(
+def test_only_a_majority_of_another_incarnation_stops_a_node(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path)
@@ -455,7 +456,7 @@ def test_only_a_majority_of_another_life_ends_a_node(
     assert not world.fatal
     world.network.inbox += [Connected("b:1", 1), Refused("c:1", "other_life")]
     world.run()
-    assert not world.fatal  # b:1 was replaced by one of this life
+    assert not world.fatal  # b:1 now belongs to this incarnation
     world.network.inbox.append(Refused("b:1", "other_life"))
     world.run()
     assert "b:1 and c:1" in world.fatal[0] and LEFT_OVER in world.fatal[0]

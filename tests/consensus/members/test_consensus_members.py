@@ -1,4 +1,4 @@
-"""Changes of membership: the rules, as values and on one scripted core."""
+"""Tests the rules for membership changes, on member lists and on one scripted Raft core."""
 
 from __future__ import annotations
 
@@ -189,8 +189,8 @@ def test_a_learner_is_sent_everything_and_counts_for_nothing(make: MakeWorld) ->
 def test_a_lone_voter_sends_nothing_before_its_disk_knows_the_term(
     make: MakeWorld, guarded: bool
 ) -> None:
-    """It elects itself at once; after a loss of power it would lead the same term once more, with
-    other entries at the same places, and its learner could not tell them apart."""
+    """A lone voter elects itself at once. After a power loss it would lead the same term again with
+    other entries at the same indexes, and its learner could not tell them apart."""
     world = make(*([] if guarded else ["persist_then_speak"]), peers=())
     world.run()
     add(world, "b:1")
@@ -272,11 +272,11 @@ def a_log_of(*steps: MemberList) -> list[tuple[bytes, int, int]]:
 
 
 def test_a7_a_wiped_disk_is_not_let_in_by_a_node_that_has_just_started(make: MakeWorld) -> None:
-    """Nothing is applied then; with the wiped one it would be a majority that forgot an entry."""
+    """A new process has applied nothing. With the wiped node, a majority could lose an entry."""
     world = make(entries=a_log_of(BOUND), term=1)
     assert world.engine.applied_index == 1
     assert world.core.reason_to_refuse("b:1", "fb") == ""
-    # tried again, not told to end
+    # The peer may retry, and is not told to stop.
     assert world.core.reason_to_refuse("b:1", "wiped") == "folder_in_doubt"
     world.connect("c:1")
     world.append("c:1", 1, (2, 1), commit=2)
@@ -315,7 +315,7 @@ def test_a_member_is_known_by_its_folder_only_once_it_answers(make: MakeWorld) -
 
 
 @pytest.mark.parametrize("joins", [False, True])
-def test_who_is_to_be_added_does_not_end_because_somebody_is_behind(
+def test_a_joining_node_survives_a_refusal_by_a_lagging_member(
     make: MakeWorld, joins: bool
 ) -> None:
     world = make(join=joins)

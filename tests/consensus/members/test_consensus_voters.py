@@ -1,4 +1,4 @@
-"""Whose word counts while members change: what seeds found beside the rules."""
+"""Regression tests for membership changes, mostly from seeds of the simulation."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MakeWorld:
     return world
 
 
-def test_a_node_that_joins_takes_a_state_from_before_it_was_added_for_old() -> None:
-    """Seed 50003663: a member that had slept refused it, and it ended although it was expected."""
+def test_a_joining_node_expects_its_folder_despite_an_older_member_list() -> None:
+    """Seed 50003663: a lagging member refused the node, which stopped although it was expected."""
     replaced = with_bound_folders(initial_members(("n1", "n2", "n3")), {"n1": "lost"})
     roster = MemberTracker("n1", replaced, 66)
     assert roster.expects_own_folder("new", joins=True)
@@ -35,9 +35,9 @@ def test_a_node_that_joins_takes_a_state_from_before_it_was_added_for_old() -> N
     assert roster.expects_own_folder("new", joins=False)
 
 
-def test_what_the_voters_until_now_hold_is_committed_before_there_are_more(make: MakeWorld) -> None:
-    """Seed 50004603: two of three disks held an entry, the leader's was the third. A fourth voter
-    came in the same turn, and the leader, counted as always, made it three of four."""
+def test_the_old_quorum_commits_its_entries_before_a_voter_is_added(make: MakeWorld) -> None:
+    """Seed 50004603: both followers had an entry on disk, but the leader did not. A fourth voter
+    was added in the same run, and counting the leader wrongly made it three of four."""
     world = make()
     world.win_election("b:1")
     world.acknowledge("b:1", world.journal.last_index)
@@ -61,7 +61,7 @@ def test_what_the_voters_until_now_hold_is_committed_before_there_are_more(make:
 
 
 def test_an_addition_that_was_interrupted_can_be_repeated(make: MakeWorld) -> None:
-    """Whoever waits for the vote goes on with it."""
+    """A repeat gets `already_member`, so the caller can go on waiting for the promotion."""
     world = make()
     world.win_election("b:1")
     world.acknowledge("b:1", world.journal.last_index)

@@ -1,4 +1,4 @@
-"""What strangers and floods do at a node's port, and what they get."""
+"""Tests a node's Raft port against floods, unauthenticated clients and unprotected exposure."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from cluster.consensus.network.peer_connection import MAGIC, PROOF_BYTES, Handsh
 # Pending connections ---------------------------------------------------------------------------
 
 
-def test_a_flood_closes_only_its_own() -> None:
+def test_a_flood_evicts_only_its_own_connections() -> None:
     pending: PendingConnections[str] = PendingConnections(4)
     for n in range(3):
         assert pending.add(f"flood-{n}", "10.0.0.9") is None
@@ -80,7 +80,7 @@ async def test_a_member_gets_in_through_a_flood_from_elsewhere() -> None:
 
 
 async def test_d3_hundreds_of_idle_strangers_are_shed_and_own_dials_still_work() -> None:
-    """From the same address as the members, so that only dialing helps."""
+    """The flood comes from the members' own address, so only an outgoing connection can succeed."""
     a, b = free_addresses(2)
     one, other = make_mesh(a, b), make_mesh(b, a)
     other._dial = dials_nobody  # type: ignore[method-assign]
@@ -180,12 +180,12 @@ async def test_c12_running_out_of_descriptors_stops_nobody_for_ever(tmp_path: Pa
             await asyncio.get_running_loop().sock_connect(stranger, (host, int(port)))
             waiting.append(stranger)
             await until(lambda: errors(leader).get("accept_emfile", 0) > 1)
-            await cluster.commit(b"two")  # the links that stand go on
+            await cluster.commit(b"two")  # existing links keep working
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"nonsense and more")
-        assert await read_until_closed(reader) == b""  # it is answered again
+        assert await read_until_closed(reader) == b""  # the node accepts connections again
         for sock in waiting:
             sock.close()
 

@@ -1,4 +1,4 @@
-"""Who a connection is taken for: members that claim another's id, folder, or come back."""
+"""Tests how the mesh identifies a peer: duplicate ids, changed folders and restarts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from cluster.consensus.network.peer_connection import FULL_READ_BYTES, GREETING_
 
 
 async def claim(mesh: Mesh, node_id: str, boot_id: bytes) -> Stream:
-    """A stranger with the secret that says who it is."""
+    """Connects with the right secret and sends a hello with this node id and boot id."""
     reader, writer = await prove(mesh)
     writer.write(encode_frame(hello_of(mesh, node_id=node_id, boot_id=boot_id)))
     return reader, writer
@@ -106,7 +106,7 @@ async def test_a_hello_that_does_not_fit_is_refused(changes: dict[str, Any], rea
         reader, writer = await prove(mesh)
         claims = {"node_id": b, "boot_id": b"12345678"} | changes
         writer.write(encode_frame(hello_of(mesh, **claims)))
-        said = await read_until_closed(reader)  # only who can act on it is told why
+        said = await read_until_closed(reader)  # the reason is sent only if the peer can act on it
         if reason == "other_cluster":  # From this, the dialer sees the reason by itself.
             assert said == encode_frame(mesh.hello())
         else:
@@ -116,7 +116,7 @@ async def test_a_hello_that_does_not_fit_is_refused(changes: dict[str, Any], rea
 
 
 async def test_a_link_ends_when_its_folder_turns_out_to_be_another() -> None:
-    """It was made before this node knew; who is on the other side has lost its disk."""
+    """The link was made before this node learned that the peer has lost its disk."""
     a, b = free_addresses(2)
     one, other = make_mesh(a, b), make_mesh(b, a)
     async with started(one, other):
@@ -140,7 +140,7 @@ async def test_a_frame_before_the_hello_is_refused() -> None:
 
 
 async def test_a_relayed_handshake_gives_the_relay_no_proof_for_a_second_one() -> None:
-    """Man in the middle: may pass one handshake on (TLS is against that), but learns nothing."""
+    """A man in the middle can relay one handshake (TLS prevents that), but cannot reuse it."""
     a, b = free_addresses(2)
     one, other = make_mesh(a, b), make_mesh(b, a)
     one._dial = other._dial = dials_nobody  # type: ignore[method-assign]
@@ -159,7 +159,7 @@ async def test_a_relayed_handshake_gives_the_relay_no_proof_for_a_second_one() -
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-async def test_others_run_before_what_came_with_a_full_read_is_applied(is_full: bool) -> None:
+async def test_frames_of_a_full_read_are_handled_in_a_later_loop_turn(is_full: bool) -> None:
     """The loop reads a socket up to 32 times in one turn while each read is full."""
     a, b = free_addresses(2)
     mesh = make_mesh(a, b)

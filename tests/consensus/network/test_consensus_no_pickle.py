@@ -1,7 +1,7 @@
-"""Nothing that comes from a network or a disk is ever unpickled, whatever the engine can do (D1).
+"""Tests that nothing from the network or the disk is ever unpickled (pysyncobj defect D1).
 
-A node's whole life runs in a process of its own in which every way to pickle raises: audit hooks
-cannot be taken back.
+A cluster runs with every pickle function replaced by one that raises. It runs in a subprocess,
+because audit hooks cannot be removed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Names of members: ones that hang, fail, or have several addresses."""
+"""Tests resolving members' host names when the lookup hangs, fails or has several addresses."""
 
 from __future__ import annotations
 

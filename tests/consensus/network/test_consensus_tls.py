@@ -1,4 +1,4 @@
-"""Mutual TLS between nodes: who gets in, who is refused with which words, and what is reloaded."""
+"""Tests mutual TLS between nodes: accepted and refused certificates, errors, and reloading."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def authority(tmp_path: Path) -> Authority:
 
 
 def on_both_loops(work: Callable[[], Any]) -> None:
-    """The shipped loop has a TLS implementation of its own, so asyncio's alone proves little."""
+    """Runs `work` on asyncio and on uvloop, which nodes use and which has its own TLS code."""
     asyncio.run(work())
     if sys.platform != "win32":
         import uvloop
@@ -86,7 +86,7 @@ async def test_a_cluster_works_over_tls_with_a_secret_too(tmp_path: Path) -> Non
 
 
 def test_a_peer_that_stops_reading_is_noticed_and_at_last_cut_off(authority: Authority) -> None:
-    """Encryption adds buffers of its own; the bounds must see through them."""
+    """TLS adds its own buffers, which the limits on unsent data must take into account."""
 
     async def work() -> None:
         a, b = free_addresses(2)
@@ -132,7 +132,7 @@ def test_a_process_that_dies_is_noticed_at_once(authority: Authority) -> None:
 
 
 def show(mesh: Mesh, authority: Authority, files: TlsFiles) -> None:
-    """From now on the node shows these, whatever the checks at its start would have said."""
+    """Makes the mesh present `files`, without the checks that a node makes at its start."""
     mesh.bind()
     mesh.certificates = authority.unchecked(files)  # type: ignore[assignment]
 
@@ -333,7 +333,7 @@ def test_new_files_are_taken_over(authority: Authority, caplog: pytest.LogCaptur
     assert "new certificate, valid until" in caplog.text
 
 
-def test_bad_new_files_are_not_and_are_complained_about_once(
+def test_bad_new_files_are_ignored_and_logged_once(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     files = authority.files("a:1")
@@ -376,6 +376,6 @@ async def test_links_made_after_a_reload_show_the_new_certificate(
         epoch = one.epoch(b)
         replace_files(files, authority.files(a, validity=2 * YEAR))
         await until(lambda: one.certificates.expires > before)  # type: ignore[union-attr]
-        assert one.epoch(b) == epoch  # a link that stands is left alone
+        assert one.epoch(b) == epoch  # an existing link stays open
         one._links[b].close("")
         await until(lambda: one.epoch(b) > epoch)

@@ -1,4 +1,4 @@
-"""Frames and the handshake: what strangers and broken links may send, and what it comes to."""
+"""Tests the frame format and the handshake against damaged and hostile input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who campaigns, who votes for whom, and who leaves a healthy leader alone (C2, C3)."""
+"""Tests pre-votes, votes and leader stickiness on one scripted core (pysyncobj defects C2, C3)."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_pre_vote_is_refused_while_the_leader_is_heard(make: MakeWorld) -> Non
     assert world.engine.term == 1
     world.now += 0.31
     assert world.receive("c:1", question) == [PreVoteReply(1, 1, True)]
-    world.append("b:1", 1, (2, 1))  # it only slept; but c campaigns by now
+    world.append("b:1", 1, (2, 1))  # the leader was only paused, but c campaigns by now
     assert world.receive("c:1", RequestVote(2, 9, 1, False)) == [VoteReply(2)]
 
 
@@ -127,7 +127,7 @@ def test_a_node_that_is_told_to_lead_campaigns_at_once(make: MakeWorld) -> None:
 
 
 def test_a_node_that_cannot_lead_when_it_is_told_to_follows_on(make: MakeWorld) -> None:
-    """Its disk was full at that moment, say: that is no doubt about the leader for ever."""
+    """A disk that is full at the time of a transfer must not make the node doubt its leader."""
     world = make(entries=BASE, term=1)
     world.connect("b:1", "c:1")
     world.append("b:1", 1, (2, 1))
@@ -175,8 +175,8 @@ def test_a_leader_that_is_not_heard_is_not_known_any_more(make: MakeWorld) -> No
     assert (world.engine.leader(), world.engine.term) == ("b:1", 1)
 
 
-def test_a_promise_is_not_kept_for_ever(make: MakeWorld) -> None:
-    """The vote request of a campaign of long ago, out of a stalled connection, while b leads on."""
+def test_a_granted_pre_vote_expires(make: MakeWorld) -> None:
+    """An old vote request arrives from a stalled connection while b is still the leader."""
     world = make(entries=BASE, term=1)
     world.connect("b:1", "c:1")
     assert world.receive("c:1", PreVote(2, 9, 1, 1)) == [PreVoteReply(1, 1, True)]
@@ -188,7 +188,7 @@ def test_a_promise_is_not_kept_for_ever(make: MakeWorld) -> None:
 
 
 def test_grants_from_before_a_sleep_win_nothing(make: MakeWorld) -> None:
-    """They are read first when the node wakes up, before the heartbeats of the leader it missed."""
+    """A node that wakes up reads old grants before the heartbeats that it has missed."""
     world = make(entries=BASE, term=1)
     world.connect("b:1", "c:1")
     world.pass_time(0.7)
@@ -202,7 +202,7 @@ def test_grants_from_before_a_sleep_win_nothing(make: MakeWorld) -> None:
 
 
 def test_grants_for_another_term_win_nothing(make: MakeWorld) -> None:
-    """The question was for term 2; whoever granted that did not say yes to term 9."""
+    """The pre-vote was for term 2, so its grants do not count for term 9."""
     peers = ("b:1", "c:1", "d:1", "e:1")
     world = make(peers=peers, entries=BASE, term=1)
     world.connect(*peers)
@@ -219,7 +219,7 @@ def test_grants_for_another_term_win_nothing(make: MakeWorld) -> None:
 def test_a_leader_whose_disk_hangs_makes_way(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ahead: tuple[str, ...]
 ) -> None:
-    """Others commit without it, but not for ever: what it lacks has to be held in memory."""
+    """The others can commit without the leader's disk, but its unwritten entries fill memory."""
     world = World(monkeypatch, tmp_path)
     world.win_election("b:1")
     world.disk.held = True

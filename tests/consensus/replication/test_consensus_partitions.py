@@ -1,6 +1,6 @@
-"""Who leads while links fail in part, one way or for long, and after they heal (C2, C3).
+"""Tests leadership during and after partial, one-way and long partitions (defects C2, C3).
 
-A healthy leader is left alone whoever comes back, and a cluster that can elect somebody does.
+No returning node may depose a healthy leader, and a cluster that can elect a leader must do so.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ def test_a_one_way_cut_beside_a_healthy_majority_changes_nothing(make: MakeNet, 
     assert net["c"].applied == [b"x"]
 
 
-def test_a_leader_that_hears_nobody_makes_room_for_one_that_does(make: MakeNet) -> None:
-    """It can still send, so its heartbeats alone would keep everybody waiting for ever."""
+def test_a_leader_that_can_send_but_not_receive_is_replaced(make: MakeNet) -> None:
+    """Its heartbeats still arrive, and would otherwise prevent an election for ever."""
     net = make(3)
     a = net.elect("a")
     net.pass_time(0.2)
@@ -114,7 +114,7 @@ def test_c2_check_quorum_a_cut_off_leader_knows_it(make: MakeNet, guarded: bool)
 
 
 @pytest.mark.parametrize("cut", ["majority", "halves"])
-def test_five_nodes_in_pieces_have_one_leader_per_term_and_heal(make: MakeNet, cut: str) -> None:
+def test_five_partitioned_nodes_have_at_most_one_leader_and_heal(make: MakeNet, cut: str) -> None:
     net = make(5)
     net.elect("a")
     net.pass_time(0.2)
@@ -135,7 +135,7 @@ def test_five_nodes_in_pieces_have_one_leader_per_term_and_heal(make: MakeNet, c
 
 @guarded_or_not
 def test_c3_a_higher_term_with_a_shorter_log_locks_nobody_out(make: MakeNet, guarded: bool) -> None:
-    """etcd #8501: a may not win for its log, b not for its term, unless b learns the term."""
+    """etcd #8501: a has too short a log and b too low a term, until b learns a's term."""
     net = make(
         3, *([] if guarded else ["c3_adopt_term"]), logs={"a": [1], "b": [1, 1]}, terms={"a": 9}
     )
@@ -149,7 +149,7 @@ def test_c3_a_higher_term_with_a_shorter_log_locks_nobody_out(make: MakeNet, gua
 
 @pytest.mark.parametrize("log", [[1], [1, 5]])
 def test_a_lower_term_is_no_obstacle_to_a_pre_vote(make: MakeNet, log: list[int]) -> None:
-    """etcd #8243: c comes back with the term of long ago just as the leader dies."""
+    """etcd #8243: c comes back with a very old term just as the leader dies."""
     net = make(3, logs={"a": [1, 5], "b": [1, 5], "c": log}, terms={"a": 5, "b": 5, "c": 1})
     net.crash("b")
     net.pass_time(5)
@@ -159,13 +159,13 @@ def test_a_lower_term_is_no_obstacle_to_a_pre_vote(make: MakeNet, log: list[int]
 
 @guarded_or_not
 def test_a_node_with_an_inflated_term_gets_in_again(make: MakeNet, guarded: bool) -> None:
-    """Its answers must teach the leader; silence would keep it out (C3)."""
+    """The node must reply with its higher term, or it would be locked out (C3)."""
     net = make(3, *([] if guarded else ["c3_higher_term"]), terms={"c": 50})
     net.isolate("c")
     a = net.elect("a")
     a.propose(b"x")
     net.pass_time(0.2)
-    for peer in ("a:1", "b:1"):  # an old pre-vote question to c would tell as well
+    for peer in ("a:1", "b:1"):  # a queued pre-vote to c would also reveal its term
         net.disconnect("c:1", peer)
         net.connect("c:1", peer)
     net.heal()
@@ -181,7 +181,7 @@ def test_a_node_with_an_inflated_term_gets_in_again(make: MakeNet, guarded: bool
 
 @guarded_or_not
 def test_c2_a_deposed_leader_does_not_campaign_at_once(make: MakeNet, guarded: bool) -> None:
-    """Its election deadline is the one from before it led: long past (r27)."""
+    """Its election deadline dates from before it led, and has long passed unless it is reset."""
     net = make(3, *([] if guarded else ["c2_rearm"]))
     a = net.elect("a")
     net.pass_time(2)
@@ -205,7 +205,7 @@ def test_the_death_of_a_leader_is_noticed_at_once(make: MakeNet, guarded: bool) 
 
 
 def test_a_restarted_voter_does_not_help_against_a_leader_it_forgot(make: MakeNet) -> None:
-    """It has heard nobody since its start, so it might; but a leader then simply goes on."""
+    """The voter has heard no leader since its restart, but the leader must stay all the same."""
     net = make(3)
     a = net.elect("a")
     net.pass_time(0.5)
@@ -217,7 +217,7 @@ def test_a_restarted_voter_does_not_help_against_a_leader_it_forgot(make: MakeNe
 
 
 def test_a_star_of_five_is_led_by_its_centre(make: MakeNet) -> None:
-    """Only c reaches everybody. The leaves keep asking it, and must not keep it from asking."""
+    """Only c reaches all nodes. The others' repeated pre-votes must not stop c from campaigning."""
     net = make(5)
     a = net.elect("a")
     net.pass_time(0.2)
@@ -238,7 +238,7 @@ def test_a_star_of_five_is_led_by_its_centre(make: MakeNet) -> None:
 
 @pytest.mark.parametrize("count", [3, 5])
 def test_links_that_come_and_go_around_followers_change_nothing(make: MakeNet, count: int) -> None:
-    """Reset by reset, each follower loses the leader now and then; never a majority at once."""
+    """The followers lose their link to the leader in turn, but never a majority at once."""
     net = make(count)
     a = net.elect("a")
     net.pass_time(0.2)

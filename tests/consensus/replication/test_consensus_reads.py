@@ -1,4 +1,4 @@
-"""Linearizable reads (A10) against one real core: when an index is given, and when it may not."""
+"""Tests linearizable reads (read index) on one scripted core (pysyncobj defect A10)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MakeWorld:
 
 
 class Reader:
-    """Reads the machine of a world as a client would: the moment the index is given."""
+    """A client's read, which copies the state machine's entries as soon as it gets its index."""
 
     def __init__(self, world: World, timeout_ms: int = 2000) -> None:
         self.answer: int | ReadError | None = None
@@ -60,7 +60,7 @@ def sent(world: World, kind: type) -> list[tuple[str, object]]:
 
 
 def lead(world: World, *voters: str) -> None:
-    """Leads with the no-op committed."""
+    """Makes the node the leader, with its no-op entry committed."""
     world.win_election(*voters)
     for voter in voters:
         world.acknowledge(voter, world.journal.last_index)
@@ -88,7 +88,7 @@ def test_a_read_waits_for_a_majority(make: MakeWorld) -> None:
 def test_a10_a_deposed_leader_that_does_not_know_it_yet_serves_nothing_stale(
     make: MakeWorld, guarded: bool
 ) -> None:
-    """It slept; b and c elected c, which committed and acknowledged "new" meanwhile."""
+    """While the leader was paused, b and c elected c, which committed and acknowledged "new"."""
     world = make(*([] if guarded else ["a10_read_index"]))
     lead(world, "b:1", "c:1")
     read = Reader(world)
@@ -130,8 +130,8 @@ def test_a_new_leader_reads_nothing_before_its_own_term_has_committed(make: Make
     assert (read.answer, read.seen) == (3, [b"base2"])
 
 
-def test_the_index_is_that_of_when_the_question_was_asked(make: MakeWorld) -> None:
-    """A later commit would do no harm, an earlier one would: so it is noted before the ping."""
+def test_the_read_index_is_the_commit_index_when_the_read_began(make: MakeWorld) -> None:
+    """A later index would be safe, but an earlier one would not. It is taken before the ping."""
     world = make()
     lead(world, "b:1", "c:1")
     read = Reader(world)
@@ -183,7 +183,7 @@ def test_a_lone_node_reads_what_its_own_disk_has(make: MakeWorld) -> None:
 
 
 def test_a_transfer_leaves_no_gap(make: MakeWorld) -> None:
-    """The old leader goes on confirming only until somebody is in the next term."""
+    """The old leader confirms reads only until it learns of the next term."""
     world = make()
     lead(world, "b:1", "c:1")
     world.core.send_queue.send("b:1", TimeoutNow(1))
@@ -249,7 +249,7 @@ def test_a_question_is_asked_again_on_the_next_connection(make: MakeWorld) -> No
     world.connect("b:1")
     world.append("b:1", 2, (2, 1), commit=2)
     assert ("b:1", ReadAsk(2)) in sent(world, ReadAsk)
-    world.receive("b:1", ReadAnswer(1, 2))  # of the question that is given up
+    world.receive("b:1", ReadAnswer(1, 2))  # answers the abandoned request
     assert read.answer is None
     world.receive("b:1", ReadAnswer(2, 2))
     assert read.answer == 2
@@ -275,8 +275,8 @@ def test_a_leader_answers_a_follower_once_a_majority_confirmed(make: MakeWorld) 
     assert world.sent_to("b:1") == [ReadAnswer(5, world.engine.commit_index)]
 
 
-def test_a_question_of_an_earlier_life_gives_no_answer_to_a_later_one(make: MakeWorld) -> None:
-    """A restarted follower counts from 1 again: an index noted before it asked would be stale."""
+def test_a_request_from_before_a_reconnect_does_not_answer_a_later_one(make: MakeWorld) -> None:
+    """A restarted follower numbers its requests from 1 again, so the old index would be stale."""
     world = make()
     lead(world, "b:1", "c:1")
     world.receive("b:1", ReadAsk(1))
@@ -290,7 +290,7 @@ def test_a_question_of_an_earlier_life_gives_no_answer_to_a_later_one(make: Make
     assert ReadAnswer(1, 2) in world.sent_to("b:1")
 
 
-def test_who_does_not_lead_says_so(make: MakeWorld) -> None:
+def test_a_follower_refuses_a_request_for_the_read_index(make: MakeWorld) -> None:
     world = make(entries=BASE, term=1)
     follow(world)
     assert world.receive("c:1", ReadAsk(3)) == [ReadAnswer(3, 0)]
@@ -306,7 +306,7 @@ def test_only_a_follower_of_the_same_term_confirms(make: MakeWorld) -> None:
     assert world.engine.term == 2
 
 
-# Ends ---------------------------------------------------------------------------------------------
+# Timeouts and failures ----------------------------------------------------------------------------
 
 
 def test_a_read_says_in_time_what_was_missing(make: MakeWorld) -> None:
