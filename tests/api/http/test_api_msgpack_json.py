@@ -26,7 +26,7 @@ def some_value(rng: random.Random, depth: int) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_pieces_say_the_same_as_the_whole(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_stepwise_json_equals_direct_json(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(msgpack_to_json, "CHUNK_BYTES", 20)
     monkeypatch.setattr(msgpack_to_json, "BYTES_AT_ONCE", 9)
     monkeypatch.setattr(msgpack_to_json, "ITEMS_AT_ONCE", 3)
