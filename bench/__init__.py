@@ -1,1 +1,1 @@
-"""Whole-system benchmarks: real processes, real sockets, outcomes checked."""
+"""Whole-system benchmarks that use real processes and sockets, and verify their outcomes."""

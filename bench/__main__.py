@@ -1,6 +1,6 @@
-"""Runs the rows and appends what was measured to bench/runs.md, with commit and machine.
+"""Runs benchmark rows, and appends the results to bench/runs.md with the commit and machine.
 
-That file is not part of the repository: the current figures stand in docs/judge/performance.md.
+That file is not part of the repository. The current figures are in docs/judge/performance.md.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def main() -> int:
 
 @contextlib.contextmanager
 def _asking_for_keys() -> Iterator[None]:
-    """Nodes, workers and this program find the key in the environment."""
+    """Enable access keys by putting an admin key into the environment of all processes."""
     with tempfile.TemporaryDirectory(prefix="quorate-bench-key-") as folder:
         key, file = f"qrt_0_{secrets.token_hex(32)}", Path(folder, "admin.key")
         file.write_text(key)
@@ -107,7 +107,7 @@ def _measure(row: str, scale: Scale) -> list[Result]:
     try:
         module = importlib.import_module(f"bench.rows.{ROWS[row]}")
         results: list[Result] = asyncio.run(module.measure(scale, folder))
-    except Exception as error:  # the other rows are measured all the same
+    except Exception as error:  # Continue with the other rows.
         traceback.print_exc()
         results = [Result(row, f"not measured: {error!r}", {}, "", holds=False)]
     finally:
@@ -126,7 +126,7 @@ def _record(results: list[Result], scale: Scale, conditions: str) -> None:
 
 
 def _report(results: list[Result], is_filled: bool) -> None:
-    """The table of targets as it stands in the page, with these figures."""
+    """Print the performance page's table with these results, and save it if `is_filled`."""
     page = report.filled(report.PAGE.read_text(encoding="utf-8"), results)
     print(f"\n{report.table(page)}")
     if is_filled:

@@ -1,4 +1,4 @@
-"""Batches of other jobs that come in steadily while something else is measured."""
+"""Background load: submits batches of jobs at a steady rate while something else is measured."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BATCHES_PER_S = 50
 
 @dataclass
 class Background:
-    """What was really accepted; complete when the block has ended."""
+    """The load that the cluster accepted. It is final when the `beside` block has ended."""
 
     accepted: int = 0
     seconds: float = 0.0
@@ -30,8 +30,8 @@ class Background:
 async def beside(
     session: aiohttp.ClientSession, url: str, jobs_per_s: int
 ) -> AsyncIterator[Background]:
-    """Batches at a steady rate, whether they are answered or not. One that is refused ends the
-    block at once, with its error: what is measured beside nothing must not pass for loaded."""
+    """Submit batches at a steady rate during the block, without waiting for responses. A refused
+    batch ends the block with its error, so that a result without load cannot pass as loaded."""
     load, ended, jobs = Background(), asyncio.Event(), jobs_per_s // BATCHES_PER_S
     body = batch_body(jobs, "noop")
 

@@ -1,24 +1,25 @@
-"""What a large cluster pays when operators ask it for something while it serves.
+"""Measures what operator commands cost a large cluster that is under load.
 
-`python -m bench.beside`: three nodes, a million jobs of several kinds that wait, and a worker that
-runs others as fast as they come (row P2). Each command has its turns, between some without one. A
-loop is held for as long as the CPU time of its thread says, so that a busy machine accuses nobody.
+`python -m bench.beside` runs three nodes with a million pending jobs of several kinds, and a worker
+that runs other jobs at full speed (row P2). Turns with a command alternate with turns without one.
+Event loop stalls are measured in thread CPU time, so that a busy machine causes no false alarms.
 
-On a shared host the speed of the cores changes by a third from minute to minute, and jobs per
-second with it. So two other measures are judged, which both leave out the command's own process
-and the children of nodes:
+On a shared host, the speed of the cores varies by a third from minute to minute, and so does the
+throughput. Two other measures are therefore checked. Both exclude the command's own process and the
+nodes' child processes:
 
-* What the command costs the nodes, told exactly by giving it once more when the load has ended,
-  against the CPU time that nodes, worker and submitter use in its turn.
-* The worker's part of that CPU time, which falls as P2 would on cores of a steady speed. It also
-  shows what a command makes dearer for others, but scatters by some percent from round to round.
+* The command's CPU cost on the nodes, relative to the CPU time that the nodes, the worker and the
+  submitter use during its turn. The cost is measured by repeating the command after the load ends.
+* The worker's share of that CPU time, which falls as P2 would on cores of constant speed. It also
+  shows indirect costs of a command, but varies by a few percent from round to round.
 
-Mass actions go at ten times their pace here, so that what they take stands out from that scatter.
-It is told as spread over the time that they would have had.
+Bulk actions run at ten times their normal pace, so that their cost stands out from that noise. The
+reported cost is spread over the time that they would normally take.
 
-Commands that compute for minutes belong on another machine; here they take a core from the nodes.
-So they have the first measure only, and what nodes notice of them is a row of its own.
-Ends with 1 if an answer was wrong or a limit was passed.
+Commands that compute for minutes should run on another machine, but here they take a core from the
+nodes. So only the first measure applies to them, and their load on the nodes has its own row.
+
+The exit code is 1 if a response was wrong or a limit was exceeded.
 """
 
 from __future__ import annotations
@@ -51,32 +52,32 @@ from chaos.live.processes import ROOT, LocalCluster
 
 PROGRAM = ROOT / "bench" / "watched_node.py"
 PRICE = ("--price", "0.12/h")
-STEADY = ("--election-min-ms", "5000", "--election-max-ms", "8000")  # on a busy machine, too
-# A forecast looks through the jobs that came while its last runs went on.
+STEADY = ("--election-min-ms", "5000", "--election-max-ms", "8000")  # No needless elections.
+# A forecast scans the jobs that were submitted during a schedule's latest runs.
 SCHEDULE = {"id": "often", "name": "noop", "payload": "", "schedule": "*/20 * * * * *"}
 HURRY = {"HURRY": "10"}
 WATCH_S = 0.05
 ENDLESS = 1 << 60
-SETTLE_S = 20.0  # until the history is summed up and snapshots come as they will later
-ALIKE_S = 30.0  # as long as a command took, but no longer, is what follows it
+SETTLE_S = 20.0  # Time for the history's totals and the snapshots to reach a steady state.
+ALIKE_S = 30.0  # The turn after a command lasts as long as the command did, up to this limit.
 COMMAND_S_MAX = 600.0
 HELD_MS_MAX = 50.0
-LEAST_SHARE = 0.97  # of the jobs per CPU second that there are without the command
-QUIET_S = 4.0  # until nodes have done what a command has left them
+LEAST_SHARE = 0.97  # Of the jobs per CPU second without the command.
+QUIET_S = 4.0  # Time for the nodes to finish a command's leftover work.
 
 
 class Held(NamedTuple):
-    """The longest time, whose loop it was, and where."""
+    """The longest stall of an event loop, with its node (`who`) and code location (`place`)."""
 
     ms: float = 0.0
-    late_ms: float = 0.0  # by the clock on the wall
+    late_ms: float = 0.0  # In wall-clock time.
     who: str = ""
     place: str = ""
 
 
 class Turn(NamedTuple):
-    """`cpu_s`: of nodes, worker and who submits; `worker_s`: of the worker alone; `asker_s`: of the
-    command's own processes. `took_s`: until its answer."""
+    """One measured interval. `cpu_s` covers the nodes, worker and submitter, `worker_s` the worker,
+    and `asker_s` the command's own processes. `took_s` is the command's response time."""
 
     seconds: float
     took_s: float
@@ -92,19 +93,19 @@ class Turn(NamedTuple):
 
     @property
     def steady(self) -> float:
-        """Grows as jobs per CPU second do where the speed of the cores stays."""
+        """The worker's share of CPU time: it tracks jobs per CPU second at a fixed core speed."""
         return self.worker_s / self.cpu_s
 
 
 class Cost(NamedTuple):
-    """CPU time of all nodes, and of their children, beyond that of nodes that are asked nothing."""
+    """The CPU time of all nodes beyond their idle usage, and that of their child processes."""
 
     nodes_s: float = 0.0
     children_s: float = 0.0
 
 
 class Row:
-    """One command, in all rounds: its turns, and those before and after each."""
+    """The results of one command: its turn in each round, and the turns before and after."""
 
     def __init__(self, name: str, *, is_long: bool = False, paced_s: float = 0.0) -> None:
         self.name = name
@@ -120,7 +121,7 @@ class Row:
         self.around.append((before, after))
 
     def shares(self, rate: Callable[[Turn], float]) -> list[float]:
-        """Of what there is without the command, in each round."""
+        """Return each round's `rate` with the command, as a share of the rate without it."""
         pairs = zip(self.turns, self.around, strict=True)
         return [
             1 - (1 - rate(turn) / statistics.mean(map(rate, around))) / self._hurried(turn)
@@ -128,14 +129,14 @@ class Row:
         ]
 
     def _hurried(self, turn: Turn) -> float:
-        """So many times faster than it would be."""
+        """Return the factor by which the command ran faster than its normal pace."""
         return max(self._paced_s / turn.seconds, 1.0)
 
     def share(self, rate: Callable[[Turn], float]) -> float:
         return statistics.mean(self.shares(rate))
 
     def _error(self, rate: Callable[[Turn], float]) -> float:
-        """The standard error, where there are rounds to tell it from."""
+        """Return the standard error, or 0 if there is only one round."""
         shares = self.shares(rate)
         return statistics.stdev(shares) / math.sqrt(len(shares)) if shares[1:] else 0.0
 
@@ -145,7 +146,7 @@ class Row:
 
     @property
     def taken(self) -> float:
-        """What the nodes spend on the command, of all CPU time in one of its turns."""
+        """The nodes' CPU time for the command, as a share of all CPU time in its turn."""
         all_s = statistics.median(turn.cpu_s * self._hurried(turn) for turn in self.turns)
         return self.cost.nodes_s / all_s
 
@@ -197,7 +198,7 @@ class Meter:
     async def turn(
         self, work: Callable[[], Awaitable[None]] | None = None, least_s: float = 0.0
     ) -> Turn:
-        """`work`, if any, and the load alone for the rest of the time."""
+        """Measure one turn: run `work`, if any, then let the load run for the remaining time."""
         done, (all_s, worker_s), asker_s = self._posting.done, self._used_s(), children_cpu_s()
         began_s = time.monotonic()
         if work is not None:
@@ -213,8 +214,8 @@ class Meter:
         )  # fmt: skip
 
     async def cost(self, work: Callable[[], Awaitable[None]]) -> Cost:
-        """When there is no load. For a while the history still has work from that, so what nodes
-        use when they are asked nothing is measured just before and after."""
+        """Measure the CPU cost of `work` without load. The history stays busy for a while after the
+        load, so the nodes' idle usage is measured just before and after, and subtracted."""
         idle = await self._idle()
         before, began_s = self._of_nodes(), time.monotonic()
         await work()
@@ -224,7 +225,7 @@ class Meter:
         return Cost(max(own_s - idle * took_s, 0.0), used.children_cpu_s)
 
     async def _idle(self) -> float:
-        """In cores."""
+        """Return the nodes' idle CPU usage, in cores."""
         before = self._of_nodes()
         await asyncio.sleep(QUIET_S)
         return (self._of_nodes() - before).cpu_s / QUIET_S
@@ -233,7 +234,7 @@ class Meter:
         return sum((usage_of(node.pid) for node in self._cluster.nodes), NOTHING)
 
     def _used_s(self) -> tuple[float, float]:
-        """Of all, and of the worker; without children."""
+        """Return the CPU time of all processes and of the worker, excluding their children."""
         pids = [self._cluster.workers[-1].pid, os.getpid(), *(n.pid for n in self._cluster.nodes)]
         used_s = [each.loop_cpu_s + each.threads_cpu_s for each in map(usage_of, pids)]
         return sum(used_s), used_s[0]
@@ -250,7 +251,7 @@ class Meter:
 
 @contextlib.asynccontextmanager
 async def loaded(cluster: LocalCluster, session: aiohttp.ClientSession) -> AsyncIterator[Posting]:
-    """Jobs come and go as fast as the cluster can, until the block ends."""
+    """Submit and run jobs at the cluster's full speed during the block."""
     leader = await cluster.leader()
     posting = Posting(session, leader.url, Load(ENDLESS), is_held_back=True)
 
@@ -273,7 +274,7 @@ async def loaded(cluster: LocalCluster, session: aiohttp.ClientSession) -> Async
 
 
 class Bench:
-    """`ends_s`: by the monotonic clock; no round begins after it."""
+    """Runs the commands in rounds. No round starts after the monotonic time `ends_s`."""
 
     def __init__(self, meter: Meter, commands: list[Command], ends_s: float) -> None:
         self._meter = meter
@@ -286,7 +287,7 @@ class Bench:
         ]
 
     async def run(self, rounds: int, long_rounds: int) -> None:
-        """As far as there is time."""
+        """Run the rounds until they are done or the time is up."""
         for number in range(max(rounds, long_rounds)):
             if time.monotonic() > self._ends_s:
                 return
@@ -295,7 +296,7 @@ class Bench:
                     await self._one(command, row)
 
     async def run_alone(self) -> None:
-        """Each command once more, after the load."""
+        """Run each command once more without load, to measure its CPU cost."""
         await asyncio.sleep(SETTLE_S)
         for command, row in zip(self._commands, self.rows, strict=True):
             row.cost = await self._meter.cost(await self._prepared(command, row))
@@ -312,8 +313,8 @@ class Bench:
     async def _one(self, command: Command, row: Row) -> None:
         before = self._before or await self._meter.turn()
         turn = await self._meter.turn(await self._prepared(command, row))
-        # What nodes do now and then, such as their own snapshots, belongs into what a long command
-        # is compared with.
+        # The baseline for a long command must also be long, to include the nodes' periodic work
+        # such as snapshots.
         after = self._before = await self._meter.turn(least_s=min(turn.took_s, ALIKE_S))
         row.add(turn, before, after)
         self.alone.add(after, before, before)
@@ -323,13 +324,13 @@ class Bench:
         try:
             async with asyncio.timeout(COMMAND_S_MAX):
                 return bool(await run())
-        except Exception as error:  # the others are measured all the same
+        except Exception as error:  # Continue with the other commands.
             _tell(f"{name}: {error!r}")
             return False
 
 
 async def measure(folder: Path, options: argparse.Namespace) -> tuple[list[Row], bool]:
-    """The rows, and whether all nodes came to the same state."""
+    """Return the rows, and whether all nodes ended in the same state."""
     ends_s = time.monotonic() + 60 * options.minutes
     connector = aiohttp.TCPConnector(limit=0)
     async with (
@@ -356,7 +357,7 @@ async def measure(folder: Path, options: argparse.Namespace) -> tuple[list[Row],
 
             await cluster.until(is_past, f"{options.finished:,} finished jobs")
             _tell(f"{posting.done:,} are finished")
-            if not options.price:  # they are in the report, and P2 is of a worker without one
+            if not options.price:  # The report has its costs now, and P2's worker has no price.
                 await cluster.workers[0].stop()
                 await cluster.worker("w2", "bench.tasks:app", slots=SLOTS)
             await asyncio.sleep(SETTLE_S)

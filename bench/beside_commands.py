@@ -1,4 +1,4 @@
-"""What operators ask of a large cluster while it serves, and whether the answer was right."""
+"""The operator commands that `bench.beside` measures, each with a check of its response."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ SPARE, LEAVING = 20, 5
 POLLS = 5
 OK = 200
 MASS = 100_000  # jobs that are purged or cancelled
-KEYED = 50_000  # the same with keys, which take longer
-# It keeps nothing, and fails unless all came that was promised.
+KEYED = 50_000  # The same for jobs with limit keys, which take longer.
+# A script that downloads a URL, discards the data, and fails if the response is incomplete.
 READER = """
 import sys, urllib.request
 answer, room = urllib.request.urlopen(sys.argv[1]), bytearray(1 << 20)
@@ -35,14 +35,14 @@ sys.exit(answer.length != sum(iter(lambda: answer.readinto(room), 0)))
 
 
 def parts_of(jobs: int, mass: int) -> dict[str, int]:
-    """How many wait of each kind, beside those with keys that are purged."""
+    """Return the number of pending jobs of each kind, without the `KEYED` jobs."""
     calls = jobs // 5 // BATCH * BATCH
     return {"mail": jobs - calls - 2 * mass, "bulk": mass, "night": mass, "calls": calls}
 
 
 def waiting(jobs: int, mass: int = MASS) -> Iterator[bytes]:
-    """Batches of jobs that nobody takes: many alike that are ready, some with priority and tag,
-    some for tonight, and some that each have a customer."""
+    """Yield batches of jobs that no worker takes: identical ready jobs, jobs with a priority and a
+    tag, delayed jobs, and jobs with a customer as their limit key."""
     callers = Load(jobs, BATCH, customers=jobs // 20 + 1, name="call").bodies()
     extras = {
         "mail": ',"queue":"mail"',
@@ -59,9 +59,9 @@ def waiting(jobs: int, mass: int = MASS) -> Iterator[bytes]:
 
 @dataclass
 class Command:
-    """`run` does it, and tells whether the answer was right; `before` is not measured. One that
-    `is_long` takes minutes, and has fewer turns. `paced_s`: so long a mass action takes under full
-    load if nobody hurries it."""
+    """One command. `run` executes it and returns whether the response was right. `before` is setup
+    and is not measured. A command that `is_long` takes minutes and has fewer rounds. `paced_s` is
+    the duration of a bulk action under full load at its normal pace."""
 
     name: str
     run: Callable[[], Awaitable[bool]]
@@ -71,7 +71,7 @@ class Command:
 
 
 class Commands:
-    """In an order in which each finds what it needs, and leaves the jobs as they were."""
+    """The commands, ordered so that each finds what it needs and the jobs end up unchanged."""
 
     def __init__(self, cluster: LocalCluster, jobs: int, folder: Path, mass: int = MASS) -> None:
         self._cluster = cluster
@@ -101,14 +101,14 @@ class Commands:
         ]
 
     async def quorate(self, *words: str) -> Any:
-        """What the command told programs; RuntimeError if it failed."""
+        """Run the CLI and return its JSON output. Raises RuntimeError if it fails."""
         argv = [sys.executable, "-m", "quorate", *words, "--json", "--nodes", self._cluster.urls]
         pipe = asyncio.subprocess.PIPE
         child = await asyncio.create_subprocess_exec(*argv, stdout=pipe, stderr=pipe, cwd=ROOT)
         try:
             told, complaint = await child.communicate()
         finally:
-            if child.returncode is None:  # as Ctrl-C, so that it ends its own processes
+            if child.returncode is None:  # Like Ctrl-C, so that it stops its children.
                 child.send_signal(signal.SIGINT)
                 await child.wait()
         if child.returncode:
@@ -118,7 +118,7 @@ class Commands:
         return rows[0] if len(rows) == 1 else rows
 
     async def _scaling(self) -> bool:
-        """And a scaler that asks each second."""
+        """Run `quorate scaling`, and poll the API once a second as an autoscaler would."""
         found = await self.quorate("scaling")
         for _ in range(POLLS):
             await self._cluster.get("/v1/scaling")
@@ -130,7 +130,7 @@ class Commands:
         return all(waits.get(queue) == self._jobs[queue] for queue in ("mail", "bulk"))
 
     async def _hire(self) -> None:
-        """Workers that leave again before anybody misses their heartbeats."""
+        """Register spare workers. They send no heartbeats, and are released before that matters."""
         self._round += 1
         body = {"tasks": ["spare"], "slots": 4, "labels": {"pool": self._pool}}
         for _ in range(SPARE):
@@ -152,7 +152,7 @@ class Commands:
         return len(left) == LEAVING
 
     async def _report(self) -> bool:
-        """Jobs that have just ended may not be in it yet."""
+        """Check only that the report has costs, because the newest jobs may not be in it yet."""
         told = await self.quorate("report", "--cost")
         rows = told if isinstance(told, list) else [told]
         return any(row["name"] == "noop" and row["priced"] > 0 < row["cost_micros"] for row in rows)
@@ -176,7 +176,7 @@ class Commands:
         return bool(told["undone"] == self._jobs[kind])
 
     async def _fetch(self) -> bool:
-        """What a node notices of a command that runs on another machine."""
+        """Download the log, which is all that a node sees of a command run on another machine."""
         leader = await self._cluster.leader()
         node = next(each for each in self._cluster.nodes if each is not leader)
         since = datetime.now(UTC) - timedelta(minutes=1)
@@ -207,6 +207,6 @@ class Commands:
 
 
 def children_cpu_s() -> float:
-    """Of commands that have ended, with the processes that they started."""
+    """Return the CPU time of the commands that have exited, including their child processes."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime

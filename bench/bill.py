@@ -1,10 +1,9 @@
-"""The bill of a week: does a report of ten million attempts add up, soon, and harm nobody?
+"""Checks that a cost report over ten million attempts is correct, fast and harmless to other work.
 
-`python -m bench.bill` writes a history of six like days, in which 7 % of them failed and all have
-paid. It sums up every single job of a day, lets the product do the same, and asks a node for
-`quorate report --cost`, by tenant and by task. Between the reports and beside them it submits jobs.
-On a busy machine only CPU times compare. Ends with 1 if the sums differ by a millionth, or
-if the command takes 3 s.
+`python -m bench.bill` writes a history of six identical days, in which all attempts have a cost and
+7 % failed. It adds up one day job by job, and compares that with `quorate report --cost` by tenant
+and by task. It also submits jobs during and between reports. On a busy machine, only CPU times are
+comparable. The exit code is 1 if a sum differs by a millionth, or if the command takes 3 s.
 """
 
 from __future__ import annotations
@@ -50,13 +49,13 @@ SPECS = [
     for tenant in TENANTS
     for each in past.SPECS
 ]
-DAYS = 6  # and today, on which nothing has ended yet
+DAYS = 6  # Not counting today, on which no job has finished yet.
 FIRST_ID = past.ROWS
 WEEK = past.Kind(DAY_MS, SPECS, FAILED, rate_of({"price": "0.37/h"}, 7))
 
 
 class Bill(NamedTuple):
-    """Of like jobs: how many there are, and money as in `Spent`."""
+    """The totals of a group of jobs. Money has the same unit as in `Spent`."""
 
     jobs: int = 0
     paid: int = 0
@@ -64,10 +63,10 @@ class Bill(NamedTuple):
 
 
 def write(path: Path, jobs: int) -> int:
-    """The days before today; returns how many jobs there are, a little more than asked for."""
+    """Write the history of the past days. Return the job count, which is `jobs` rounded up."""
     now_ms = round(time.time() * 1000)
     begin_ms = now_ms - now_ms % DAY_MS - DAYS * DAY_MS
-    chunks = -(-jobs // (DAYS * past.ROWS * CHUNKS_PER_WRITE)) * CHUNKS_PER_WRITE  # of a day
+    chunks = -(-jobs // (DAYS * past.ROWS * CHUNKS_PER_WRITE)) * CHUNKS_PER_WRITE  # per day
     every_ms, chance = DAY_MS // (chunks * past.ROWS), random.Random(1)
     store, day = Store(path), list[bytes]()
     for number in range(chunks):
@@ -83,7 +82,7 @@ def write(path: Path, jobs: int) -> int:
 
 
 def sum_up(path: Path) -> None:
-    """As a node does in its idle time; the sums of the first day are those of all."""
+    """Aggregate the first day's totals as an idle node does, and copy them to the other days."""
     store = Store(path, 0)
     chunks, first_ms = store.db.execute("SELECT count(*), min(finished_ms) FROM chunk").fetchone()
     for found in hourly_and_daily_totals.TotalsAggregator(store.db, store.chunk).steps():
@@ -100,7 +99,7 @@ Bills = dict[tuple[str, str, str], Bill]  # by queue, task and status
 
 
 def bills_of(path: Path) -> Bills:
-    """Of each job of the first day, one after the other, without the sums in the file."""
+    """Add up the first day's jobs one by one, without using the totals in the file."""
     store, found = Store(path, 0), Bills()
     (chunks,) = store.db.execute("SELECT count(*) FROM chunk").fetchone()
     for chunk_id in range(1, chunks // DAYS + 1):
@@ -114,7 +113,7 @@ def bills_of(path: Path) -> Bills:
 
 
 def expected(bills: Bills, by: str) -> dict[str, tuple[int, ...]]:
-    """What a report of all days has to say: jobs, cost and waste in millionths."""
+    """Return the expected report for all days: jobs, and cost and waste in millionths."""
     found: dict[str, tuple[int, ...]] = {}
     for (queue, name, _), bill in bills.items():
         tenant, dot, _ = queue.partition(".")
@@ -142,7 +141,7 @@ class Bench:
         return Turn(time.perf_counter() - began_s, (usage_of(self._node.pid) - before).cpu_s)
 
     async def submit_during(self, work: Awaitable[object]) -> list[float]:
-        """At a steady pace until that is done; how long each batch took."""
+        """Submit batches at a steady pace until `work` is done. Return each batch's latency."""
         doing, took_s = asyncio.ensure_future(work), list[float]()
         while not doing.done():
             began_s = time.perf_counter()
@@ -153,14 +152,14 @@ class Bench:
         return took_s
 
     async def report(self, by: str) -> None:
-        """Without the command, which takes longer to start than the node to answer."""
+        """Request a report over HTTP, because starting the CLI takes longer than the response."""
         asked = {"by": by, "span": "week", "limit": "1000"}
         async with self._session.get(f"{self._node.url}/v1/stats/report", params=asked) as answer:
             answer.raise_for_status()
             await answer.read()
 
     async def quorate(self, *words: str) -> list[dict[str, Any]]:
-        """What a command tells programs."""
+        """Run the CLI and return its JSON output."""
         argv = [sys.executable, "-m", "quorate", *words, "--json", "--nodes", self._node.url]
         pipe = asyncio.subprocess.PIPE
         child = await asyncio.create_subprocess_exec(*argv, stdout=pipe, cwd=ROOT)
@@ -220,7 +219,7 @@ async def _turns(bench: Bench, bills: Bills) -> Billed:
 
 
 async def _beside(bench: Bench) -> None:
-    """Only what is submitted while the node works on a report counts as beside it."""
+    """Compare submissions during a report with submissions in an equally long pause."""
     alone, beside, spent_s = list[float](), list[float](), [0.0, 0.0]
     for by in WAYS * TURNS:
         began_s = time.perf_counter()

@@ -1,6 +1,6 @@
-"""A worker that takes tens of thousands of jobs at once and then ends with them, in each way.
+"""A worker that takes tens of thousands of jobs at once, then gives them up or completes them.
 
-Most workers have a few jobs; a cluster must not stand still for the others when one has very many.
+Most workers have few jobs. A worker with very many must not stall the cluster for the others.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ from bench.extreme_frames import ITEMS
 from bench.extremes import JOBS, Ask
 from quorate.wire.frames import COLUMNS, SUBPROTOCOL
 
-BATCHES = 10  # as many as a worker may have at a time
+BATCHES = 10  # Together, the most jobs that a worker may hold.
 HELD = BATCHES * JOBS
-WAYS = ("released", "bye", "lost", "completed")  # before the last the jobs are there again
-LOOKS_SECONDS = 0.2  # between two questions whether it is taken for lost
+WAYS = ("released", "bye", "lost", "completed")  # All but the last requeue the jobs.
+LOOKS_SECONDS = 0.2  # The interval of polling whether the worker is gone.
 BEAT_SECONDS = 1.0
 PATIENCE_SECONDS = 60.0
 _pack = msgspec.msgpack.encode
 
 
 def ready_jobs() -> Iterator[Ask]:
-    """What such a worker finds."""
+    """Yield the requests that submit the worker's jobs."""
     many = msgspec.json.encode([{"name": "busy", "queue": "busy"}] * JOBS)
     for _ in range(BATCHES):
         yield Ask("jobs for one worker", "POST", "/v1/jobs/batch", many)
 
 
 def _held(frame: list[Any]) -> list[tuple[int, int]]:
-    """The attempts that a frame brings."""
+    """Return the attempts that a frame assigns."""
     match frame:
         case ["jobs", rows]:
             return [(row[0], row[1]) for row in rows]
@@ -43,7 +43,7 @@ def _held(frame: list[Any]) -> list[tuple[int, int]]:
 
 
 def _ends(way: str, held: list[tuple[int, int]]) -> Iterator[list[Any]]:
-    """The frames that end them all."""
+    """Yield the frames that end all held attempts in the given way."""
     if way == "bye":
         yield ["bye"]
         return
@@ -52,7 +52,7 @@ def _ends(way: str, held: list[tuple[int, int]]) -> Iterator[list[Any]]:
 
 
 class BusyWorker:
-    """`take` all jobs there are, `come_back`, then `end` in one of the WAYS."""
+    """Call `take` to get all jobs, `come_back` to reconnect, then `end` with one of `WAYS`."""
 
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}/v1/workers"
@@ -80,7 +80,7 @@ class BusyWorker:
         self._heartbeats = asyncio.create_task(self._beat())
 
     async def _beat(self) -> None:
-        """On a busy machine it may take long to take, or to end, so many jobs."""
+        """Send heartbeats, because taking or ending so many jobs is slow on a busy machine."""
         while True:
             await asyncio.sleep(BEAT_SECONDS)
             await self._socket.send_bytes(_pack(["heartbeat"]))
@@ -90,7 +90,7 @@ class BusyWorker:
         await self._socket.close()
 
     async def _heard(self, kind: str) -> list[Any]:
-        """The next frame of this kind."""
+        """Wait for the next frame of this kind and return it."""
         async with asyncio.timeout(PATIENCE_SECONDS):
             while True:
                 frame: list[Any] = msgspec.msgpack.decode((await self._socket.receive()).data)
@@ -98,12 +98,12 @@ class BusyWorker:
                     return frame
 
     async def come_back(self) -> None:
-        """The connection broke, and the worker tells what it has in hand."""
+        """Reconnect, and report all held attempts in the registration."""
         await self._hang_up()
         await self._register()
 
     async def end(self, way: str) -> None:
-        """Returns once the cluster knows nothing of it any more."""
+        """End all attempts, and wait until the cluster has removed the worker."""
         if way != "lost":
             for frame in _ends(way, self._held):
                 await self._socket.send_bytes(_pack(frame))

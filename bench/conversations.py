@@ -72,7 +72,7 @@ async def submit(cluster: LocalCluster, count: int, turns: int) -> None:
 
 
 def patient(check: Callable[[], Awaitable[bool]]) -> Callable[[], Awaitable[bool]]:
-    """On a busy machine one request may time out, which must not end a run of an hour."""
+    """Make a check tolerate a failed request, so that one timeout does not end a long run."""
 
     async def tolerant() -> bool:
         try:

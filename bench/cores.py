@@ -1,10 +1,9 @@
-"""How many jobs a leader with a core to itself carries: `python -m bench.cores`.
+"""Measures the throughput of a leader that has a core to itself: `python -m bench.cores`.
 
-Measured is the CPU time that a job takes of the leader's event loop, which is the one thing that
-cannot be spread over cores. A million microseconds divided by it is the limit that is predicted.
-To check that, the leader of a cluster of one is kept busy on one core, by clients and a worker on
-the others: it should get as far in the time that was left to it. What other programs took of its
-core says the kernel, so a busy machine will do.
+It measures the CPU time per job of the leader's event loop, which is the only part that cannot be
+spread over cores. One second divided by that time is the predicted limit. To verify the prediction,
+the leader of a single-node cluster is pinned to one core and saturated by clients and a worker on
+the others. The time that it waited for its core is subtracted, so a busy machine is good enough.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from bench.harness import QUIET, job_json
 from bench.usage import Usage, usage_of
 from chaos.live.processes import LocalCluster, NodeChild
 
-# A leader that waits for its core is not to be replaced.
+# Long election timeouts, so that a leader that waits for its core is not replaced.
 STEADY = (*QUIET, "--election-min-ms", "6000", "--election-max-ms", "12000")
 CONNECTIONS = 400
 END_S = 120.0
-WARM_REQUESTS = 3  # of each connection, until it is where it stays
+WARM_REQUESTS = 3  # Requests per connection before the measurement starts.
 HEAD = (
     "POST /v1/jobs/batch HTTP/1.1\r\nHost: bench\r\nContent-Type: application/json\r\n"
     "Idempotency-Key: {key}\r\nContent-Length: {length}\r\n\r\n"
@@ -39,7 +38,7 @@ HEAD = (
 
 @dataclass(frozen=True)
 class Row:
-    """What a leader used for so many jobs."""
+    """The leader's resource usage for `jobs` jobs."""
 
     what: str
     jobs: int
@@ -55,7 +54,7 @@ class Row:
 
 
 class Clients:
-    """Each submits one job after the other, on a connection of its own, as `Client.submit` does."""
+    """Clients that submit one job at a time on their own connections, as `Client.submit` does."""
 
     def __init__(self, node: NodeChild) -> None:
         self._address = node.http.split(":")
@@ -119,7 +118,7 @@ async def batches(folder: Path, nodes: int, jobs: int, is_run: bool) -> Row:
 
 
 def pin(cluster: LocalCluster, leader: NodeChild) -> None:
-    """The leader's process on the last core, all others on the rest."""
+    """Pin the leader to the last core, and all other processes to the remaining cores."""
     *others, last = range(os.cpu_count() or 1)
     aside = [child.pid for child in (*cluster.nodes, *cluster.workers) if child is not leader]
     for pid in (leader.pid, *aside, os.getpid()):

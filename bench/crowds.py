@@ -1,4 +1,4 @@
-"""Very many of everything, as far as the cluster takes them: cheap requests may be dear then."""
+"""Fills a node with very many objects of every kind, which can make cheap requests expensive."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 from quorate.node import Node
 
-MANY = 100_000  # of each kind that is not so limited; each job has a tag of its own
+MANY = 100_000  # Objects of each kind that has no lower limit. Each job has its own tag.
 QUEUES = 10_000
 TENANTS = 1_000
-AT_ONCE = 1_000  # commands
+AT_ONCE = 1_000  # Commands per proposal.
 FAR_MS = 1 << 42
 
 
 def name(n: int) -> str:
-    """In no order."""
+    """Return the nth name. The names are deliberately not in sorted order."""
     return f"n{n * 7_919 % MANY:05}"
 
 
@@ -39,13 +39,13 @@ def _job(n: int) -> Command:
 
 
 def _dead(n: int) -> Command:
-    """No worker gets it in time."""
+    """Return the submission of a job that expires immediately."""
     spec = JobSpec("dead", queue="dead", tags=(name(n),))
     return SubmitJobs([JobGroup(spec, [b"null"], expires_at_ms=1)])
 
 
 def _wants(n: int) -> Wants:
-    """A host that is away, or more memory than anybody has."""
+    """Return requirements that no worker meets: an absent host, or too much memory."""
     if n % 2:
         return Wants((("memory", n * AMOUNT_SCALE),))
     return Wants(requires=(("host", name(n)),), prefers=(("zone", name(n)),))

@@ -1,4 +1,4 @@
-"""A bare aiohttp server that reads a body and answers it: what P3 is compared with."""
+"""A bare aiohttp server that echoes the request body. It is the baseline for row P3."""
 
 from __future__ import annotations
 

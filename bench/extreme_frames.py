@@ -12,7 +12,6 @@ from bench.extremes import text
 ITEMS = 50_000
 ATTEMPTS = [(n + 1, 1) for n in range(ITEMS)]
 
-# The largest frames that a worker may send, by their type.
 FRAMES: dict[str, Callable[[], list[Any]]] = {
     "register": lambda: [{
         "slots": 100_000, "queues": [text(n) for n in range(1_000)], "running": ATTEMPTS * 4,
@@ -39,5 +38,5 @@ FRAMES: dict[str, Callable[[], list[Any]]] = {
 
 
 def frame(kind: str) -> bytes:
-    """It, as it comes over the wire."""
+    """Return the encoded frame of this kind."""
     return msgspec.msgpack.encode([kind, *FRAMES[kind]()])

@@ -10,7 +10,7 @@ TEMPLATE = "/v1/templates/{name}"
 
 
 def template_bodies(job: dict[str, Any]) -> dict[str, Body]:
-    """By route; `job` says all that a job can."""
+    """Return the request bodies by route. `job` is a job that uses every option."""
     stored = Body("a large job", {"job": job})
     known = Body("the first", {"version": 1})
     filled = Body("many", {"parameters": {f"{n:0128d}": n for n in range(10_000)}})

@@ -1,7 +1,7 @@
-"""The largest and the oddest requests that a node takes, for every route and every worker frame.
+"""The largest and oddest requests that a node can receive, for every route and worker frame.
 
-`bench.loop` measures how long they hold the loop. Whoever adds a route adds a row here: a test
-compares them with the route table.
+`bench.loop` measures how long they block the event loop. If you add a route, add a row here: a test
+compares the rows with the route table.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from bench.odd_schedules import HOLIDAYS, YEARS, schedules
 from bench.paths import JOB, path_of
 
 JOBS, IDS = 10_000, 10_000
-READY_BATCHES = 5  # half of what a worker may have at a time
+READY_BATCHES = 5  # Together, half of the jobs that a worker may hold.
 DEEP = "[" * 499 + "]" * 499
 
 
@@ -38,7 +38,7 @@ def text(n: int, length: int = 128) -> str:
 
 
 def full_job(n: int = 0) -> dict[str, Any]:
-    """A job that says all it can, and shares nothing with others."""
+    """Return a job that sets many options to extreme values, with its own name and unique key."""
     return {
         "name": text(n), "queue": "wide", "priority": "low", "payload": {"n": n},
         "delay_seconds": 300_000_000, "max_retries": 100, "unique_key": text(n, 255),
@@ -49,7 +49,7 @@ def full_job(n: int = 0) -> dict[str, Any]:
 
 
 def nested_payloads(size: int) -> bytes:
-    """Jobs with payloads that take long to look through."""
+    """Return a batch whose payloads are slow to scan."""
     one = '{"name":"t","payload":[' + '{"a":"[","b":["",""]},' * 11_000 + DEEP + "]}"
     return ("[" + ",".join([one] * (size // len(one) - 1)) + "]").encode()
 
@@ -124,7 +124,7 @@ def _schedules(method: str, path: str, **more: Any) -> Callable[[int], list[Body
 
 
 def _chain() -> list[dict[str, Any]]:
-    """Steps of a workflow, each after up to ten others."""
+    """Return 1,000 workflow steps, each of which depends on up to ten earlier ones."""
     return [
         {"id": f"s{n}", "name": "t", "after": [f"s{m}" for m in range(max(n - 10, 0), n)]}
         for n in range(1_000)
@@ -132,7 +132,7 @@ def _chain() -> list[dict[str, Any]]:
 
 
 def _fan(steps: int, items: int) -> dict[str, Any]:
-    """A workflow of so many steps, each with a job for so many items."""
+    """Return a workflow of `steps` steps, each with a job for each of `items` items."""
     each = {"name": "fan", "queue": "fan", "each": list(range(items))}
     return {"name": "fan", "steps": [{"id": f"s{n}", **each} for n in range(steps)]}
 
@@ -140,7 +140,7 @@ def _fan(steps: int, items: int) -> dict[str, Any]:
 PLAIN = _gets("")
 EMPTY = _bodies(Body("nothing", b""))
 
-# What is extreme for one route: bodies, queries, or whole requests. All get `odd_bodies` as well.
+# The extreme bodies, queries or whole requests of each route. `asks` adds `odd_bodies` to them.
 ROWS: Rows = {
     "POST /v1/jobs/batch": lambda size: list(batches(size)),
     "POST /v1/jobs/cancel": _bodies(
@@ -169,7 +169,7 @@ ROWS: Rows = {
     "GET /v1/jobs/{job_id}/result": PLAIN,
     "GET /v1/jobs/{job_id}/timeline": PLAIN,
     "GET /v1/jobs/{job_id}/logs": PLAIN,
-    "GET /v1/jobs/{job_id}/events": _gets(),  # it ends with the job
+    "GET /v1/jobs/{job_id}/events": _gets(),  # It streams until the job ends.
     "POST /v1/jobs/{job_id}/cancel": EMPTY,
     "POST /v1/jobs/{job_id}/retry": _bodies(*CHANGES),
     "POST /v1/jobs/{job_id}/clone": _bodies(*CHANGES),
@@ -274,7 +274,7 @@ ROWS: Rows = {
         Body("a field of all", {"all": True, "payload_merge": {"a": 1}}),
     ),
     "POST /v1/dlq/purge": _bodies(*SELECTED[:3], Body("all", {"all": True})),
-    "GET /v1/workers/stream": PLAIN,  # its frames: see FRAMES
+    "GET /v1/workers/stream": PLAIN,  # For its frames, see `extreme_frames.FRAMES`.
     "GET /v1/workers": _gets("limit=1000"),
     "GET /v1/scaling": _gets("", "target_seconds=1"),
     "POST /v1/workers/release": _bodies(Body("of nobody", {"pool": "x" * 999, "count": 9_999})),
@@ -362,7 +362,7 @@ ROWS: Rows = {
     "GET /v1/cluster/history": PLAIN,
     "GET /v1/cluster/history/piece": PLAIN,
     "GET /v1/access": PLAIN,
-    # Refused, as the rest would come without a key.
+    # This must be refused, because the remaining requests have no key.
     "POST /v1/access/init": _bodies(Body("no grace", {"name": "x" * 128, "grace_seconds": -1})),
     "POST /v1/access/close": _bodies(Body("a field that is none", {"now": True})),
     "GET /v1/audit": _gets("limit=500"),
@@ -422,7 +422,7 @@ ROWS: Rows = {
     "POST /v1/undo/{undo_id}": _bodies(Body("tried", {"dry_run": True})),
     "GET /v1/stats/series": _gets("span=hour", "span=days"),
     "GET /v1/stats/series/queues": PLAIN,
-    "GET /v1/stats/stream": _gets(),  # it has no end
+    "GET /v1/stats/stream": _gets(),  # It streams forever.
     "GET /metrics": PLAIN,
     "GET /livez": PLAIN,
     "GET /readyz": _gets("verbose"),
@@ -434,8 +434,8 @@ ROWS: Rows = {
 
 
 def preparation(batches: int = 10) -> Iterator[Ask]:
-    """What the requests of ROWS find: a large workflow, so many times 10,000 jobs that wait for
-    their time, some that wait for a worker, and one of everything else."""
+    """Yield the requests that set up the state for `ROWS`: a large workflow, `batches` times 10,000
+    delayed jobs, some ready jobs, a calendar, a schedule and a worker."""
     yield Ask("a workflow", "POST", "/v1/workflows", msgspec.json.encode(_fan(1_000, 10)))
     like = msgspec.json.encode([{"name": "t", "queue": "wide", "delay_seconds": 3e8}] * JOBS)
     for _ in range(batches):
@@ -452,8 +452,8 @@ def preparation(batches: int = 10) -> Iterator[Ask]:
 
 
 def asks(row: str, size: int, odd_size: int = 0, lists: Iterable[str] = ()) -> Iterator[Ask]:
-    """All extreme requests of a row. What it is to refuse has `odd_size` bytes, 0 leaves it out;
-    `lists` are fields of its body that take some items and no more."""
+    """Yield all extreme requests of a row. Invalid bodies have `odd_size` bytes, and 0 omits them.
+    `lists` names the body's fields that have a maximum number of items."""
     method, path = row.partition(" ")[0], path_of(row)
     for extreme in ROWS[row](size):
         if isinstance(extreme, Ask):

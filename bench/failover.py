@@ -1,9 +1,9 @@
-"""What the failover rows share: load, a client that measures the gap, and the nodes' own record.
+"""Shared code of the failover rows: background load, probing clients, and reading of node logs.
 
-The gap is what a client sees: from the fault to the answer of the first submission that was *sent
-after* it and acknowledged by any node. Probes ask all nodes in turn, also the dead one, once each
-and with a deadline; they do not know who leads. Beside it stands the nodes' own measure: from the
-fault to the line in a node's log that says that its epoch is open, which is its first commit.
+The gap is the outage that a client sees: from the fault to the acknowledgement of the first
+submission that was *sent after* it. Probes try all nodes in turn, including the dead one, with one
+attempt and a deadline each. They do not know the leader. A second measure comes from the nodes'
+logs: from the fault until a new leader opens its epoch, which is its first commit.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ DEADLINE_S = 0.25
 LOAD_BATCH = 50
 LOAD_BATCHES_PER_S = 20
 GIVE_UP_S = 20.0
-# Small snapshots: a node that was killed is back soon, so that many faults fit into a run.
+# Frequent snapshots let a killed node restart quickly, so that many faults fit into a run.
 SHOW_LOGS = ("--log-level", "info", "--snapshot-journal-mb", "2")
 
 _EPOCH = re.compile(r"^(\S+ \S+) INFO quorate\.raft \[\S+\] leading: epoch (\d+) open")
@@ -86,7 +86,7 @@ class Probes:
             waiting.set_result(answered_s)
 
     async def gap_ms(self, fault: Callable[[], None]) -> tuple[float, float]:
-        """Does it; when it was done (Unix time), and how long nothing was acknowledged, in ms."""
+        """Inject the fault. Return its Unix time, and the ms until the next acknowledgement."""
         self._answered = asyncio.get_running_loop().create_future()
         self._fault_s = time.time()
         fault()
@@ -152,7 +152,7 @@ class Rig:
     async def outage(self, fault: Callable[[], None]) -> Outage:
         before = await self.terms()
         fault_s, client_ms = await self.probes.gap_ms(fault)
-        opened = [  # by now: whoever answered had opened its epoch
+        opened = [  # The node that responded has opened its epoch by now.
             (epoch, at_s)
             for node in self.cluster.nodes
             for epoch, at_s in epochs(node)
@@ -161,7 +161,7 @@ class Rig:
         return Outage(client_ms, (min(opened)[1] - fault_s) * 1000 if opened else None)
 
     async def terms(self) -> list[int]:
-        """Of all running nodes."""
+        """Return the term of each running node."""
         running = [node for node in self.cluster.nodes if node.is_running]
         return [(await self.cluster.get("/v1/cluster", node))["term"] for node in running]
 
@@ -180,8 +180,8 @@ class Rig:
         return seen.pop()
 
     async def settled(self) -> None:
-        """All nodes run and are ready, agree on who leads, and follow it closely: a node that was
-        cut off looks ready to itself, and TCP takes its time to notice that the wire is back."""
+        """Wait until all nodes are ready, agree on the leader, and have caught up. Readiness is not
+        enough: a partitioned node considers itself ready, and TCP is slow to recover."""
         await self.cluster.ready(60)
         await self.leadership()
         leader = await self.cluster.leader()
@@ -194,7 +194,7 @@ class Rig:
         await self.cluster.until(level, "all nodes to follow closely", 60)
 
     async def nothing_lost(self) -> bool:
-        """Ends the load; no id was given twice, and every acknowledged job completed."""
+        """Stop the load, and check that ids are unique and all acknowledged jobs completed."""
         await self.end()
         completed = (await self.cluster.finished(60))["completed"]
         ids = self.load.ids
@@ -214,7 +214,7 @@ class Rig:
 async def under_load(
     cluster: LocalCluster, batches_per_s: int = LOAD_BATCHES_PER_S
 ) -> AsyncIterator[Rig]:
-    """A running cluster with a worker, probes and load."""
+    """Start a worker, probes and load on a running cluster for the duration of the block."""
     connector = aiohttp.TCPConnector(limit=0)
     async with (
         Client(cluster.urls) as client,
@@ -232,7 +232,7 @@ async def under_load(
 
 
 def epochs(node: NodeChild) -> list[tuple[int, float]]:
-    """When this node's epochs were open, by its own log: (epoch, Unix time)."""
+    """Return (epoch, Unix time) for each epoch that the node's log reports as opened."""
     found = []
     for line in node.log_text().splitlines():
         match = _EPOCH.match(line)
@@ -243,7 +243,7 @@ def epochs(node: NodeChild) -> list[tuple[int, float]]:
 
 
 def result(row: str, what: str, outages: list[Outage], target: str, **more: Any) -> Result:
-    """`holds` only says that the outcome was right; whether the target is met is in the figures."""
+    """Summarize the outages. `holds` reflects correctness only, not whether the target is met."""
     client = [outage.client_ms for outage in outages]
     epoch = [outage.epoch_ms for outage in outages if outage.epoch_ms is not None]
     figures = {

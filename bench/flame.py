@@ -1,10 +1,10 @@
-"""A flame graph of one process at P2: `python -m bench.flame`, or `--role follower`, or `worker`.
+"""Draws a flame graph of one process under the load of P2: `python -m bench.flame`.
 
-It shows who has the interpreter's lock: threads that wait for the disk or for work would fill most
-of it otherwise. So system calls that run without the lock are not in it; bench.spend counts them.
-py-spy is looked for in PATH and beside this Python. It (`pip install --group profile`) needs
-the right to look into a process of the same user's, which the kernel may reserve for its parent or
-for root.
+The graph shows only code that holds the GIL, because waiting threads would otherwise fill most of
+it. System calls that release the GIL are therefore missing, but bench.spend counts them.
+
+py-spy (`pip install --group profile`) must be in PATH or next to this Python. It needs permission
+to trace another process of the same user, which the kernel may reserve for the parent or for root.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ def main() -> int:
         )
         cost = f"{asyncio.run(work):.1f} us of CPU time per job"
         title = f"{role} at P2, commit {measured}: {cost}; here what runs in the interpreter"
-    # The recorder writes its own command there, with this machine's paths.
+    # Replace py-spy's title, which is its command line and contains local paths.
     out.write_text(TITLE.sub(rf"\g<1>{title}<", out.read_text(encoding="utf-8"), count=1))
     print(f"{title}, {out}")
     return 0
 
 
 def py_spy() -> str:
-    """Where it is; ends the program when it is nowhere."""
+    """Return the path of py-spy, or exit if it is not installed."""
     found = shutil.which("py-spy") or shutil.which("py-spy", path=str(Path(sys.executable).parent))
     if found is None:
         sys.exit("py-spy is not installed: python -m pip install --group profile")
@@ -68,8 +68,8 @@ def py_spy() -> str:
 async def recorded(
     spy: str, role: str, seconds: int, out: Path, form: Sequence[str], folder: Path
 ) -> float:
-    """CPU microseconds that the process used per job while it was recorded. `form`: py-spy's name
-    of one, and options that belong to it."""
+    """Record a process with py-spy, and return its CPU microseconds per job during that time.
+    `form` is py-spy's output format, followed by options for it."""
     async with LocalCluster(folder, flags=QUIET) as cluster:
         await cluster.worker("w1", "bench.tasks:app", slots=SLOTS)
         pid = await _pid_of(cluster, role)
@@ -91,7 +91,7 @@ async def recorded(
 
 @contextlib.asynccontextmanager
 async def _flowing(cluster: LocalCluster) -> AsyncIterator[None]:
-    """Jobs go through all the time."""
+    """Submit and run jobs continuously during the block."""
     leader = await cluster.leader()
     async with aiohttp.ClientSession() as session:
         posting = Posting(session, leader.url, Load(ENDLESS_JOBS), is_held_back=True)

@@ -1,9 +1,9 @@
-"""A leader and its workers in one process, in virtual time: what the leader spends on them.
+"""A leader and its workers in one process and in virtual time, to measure the leader's CPU cost.
 
-Real: the machine, `RaftState`, proposer, registry, dispatcher, detector, timekeeper, recorder,
-ready queues, metrics, live board, waiters, and the frames of the worker stream in both directions.
-Not there: sockets, disks, followers and the history's thread. The log commits everything `COMMIT_S`
-after it was proposed. Time jumps to the next timer, so CPU seconds per virtual second is the load.
+These parts are real: the state machine, `RaftState`, proposer, registry, dispatcher, detector,
+timekeeper, recorder, ready queues, metrics, live output, waiters, and the worker stream's frames.
+There are no sockets, disks, followers or history thread. The log commits each entry after
+`COMMIT_S`. Time jumps to the next timer, so the load is CPU seconds per virtual second.
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ PAYLOAD = b'"' + b"x" * 98 + b'"'
 OUTPUT_BYTES_MAX = 1 << 20
 HEARTBEAT = encode(("heartbeat",))
 
-Held = tuple["Worker", int, int]  # who runs which job in which attempt
+Held = tuple["Worker", int, int]  # (worker, job id, attempt)
 
 
 class MeasuringLoop(VirtualLoop):
-    """Keeps the CPU time of its longest turn: so long would a message wait that comes with it."""
+    """Records the CPU time of its longest iteration, which is how long a message could wait."""
 
     longest_s = 0.0
 
@@ -107,7 +107,7 @@ class Log:
 
 
 class Forgetful:
-    """The history, as far as the loop has to do with it."""
+    """A stub of the history that discards everything."""
 
     def add(self, index: int, jobs: Sequence[object]) -> None:
         pass
@@ -117,7 +117,7 @@ class Forgetful:
 
 
 class Worker:
-    """Takes jobs as the worker stream would: what is sent is encoded and counted."""
+    """Receives jobs as the worker stream would: it encodes each frame and counts the bytes."""
 
     __slots__ = ("_inbox", "id", "intake", "is_silent", "place", "running", "sent_bytes")
 
@@ -140,7 +140,7 @@ class Worker:
         self.sent_bytes += len(encode(from_node.Cancel(attempts)))
 
     def send_woken(self, attempts: list[tuple[int, int]]) -> None:
-        """No function here waits."""
+        """Does nothing, because no durable function waits in this benchmark."""
 
     def send_stop(self, attempts: list[tuple[int, int]]) -> None:
         self.sent_bytes += len(encode(from_node.Stop(attempts)))
@@ -163,7 +163,7 @@ def _refused(error: Exception) -> None:
 
 
 class Collections:
-    """The collector's pauses, in CPU time of this thread, by generation."""
+    """The garbage collector's pauses by generation, in CPU time of this thread."""
 
     def __init__(self) -> None:
         self.longest_s = [0.0, 0.0, 0.0]
@@ -188,8 +188,8 @@ class Collections:
 
 
 class Fleet:
-    """The leader, its workers, and the clockwork that lets them speak. `aside_s` is the CPU time
-    that was spent on the workers' side of it."""
+    """The leader, its workers, and the loop that drives them. `aside_s` is the CPU time spent on
+    simulating the workers."""
 
     def __init__(self, jobs_last_ms: int, seed: int = 1) -> None:
         self.clock = SimClock(asyncio.get_running_loop())
@@ -216,10 +216,10 @@ class Fleet:
         self.jobs_last_ms = jobs_last_ms
         self._rng = random.Random(seed)
         self._inbox: list[tuple[Worker, list[Assignment]]] = []
-        # Numbers only, as objects would be the collector's to look at: places in `workers`, job
-        # ids and attempts, by the moment at which they end.
+        # (index in `workers`, job id, attempt) by the tick at which the job ends. These are flat
+        # arrays, because objects would add work for the garbage collector.
         self._ends: dict[int, array[int]] = defaultdict(lambda: array("q"))
-        self._looked_at = 0  # slots of `_ends`
+        self._looked_at = 0  # The last tick of `_ends` that was processed.
         self._tasks: set[asyncio.Task[None]] = set()
 
     def _make_log(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> Log:
@@ -247,7 +247,7 @@ class Fleet:
         await self.proposer.propose(SubmitJobs([JobGroup(JOB, [PAYLOAD] * count)]))
 
     def booked(self, submitted: int, completed: int) -> bool:
-        """Whether the machine counts what was asked for, and nobody holds more than there is."""
+        """Whether the state's job counts match these numbers and the jobs held by workers."""
         totals, running = self.raft.state.totals, self.running
         at_workers = sum(worker.running for worker in self.workers)
         waiting = sum(queue.ready for queue in self.raft.state.tables.queues.values())
@@ -257,10 +257,10 @@ class Fleet:
             and running == at_workers + sum(len(jobs) for _, jobs in self._inbox)
         )
 
-    # -- what workers do -------------------------------------------------------------------------
+    # -- the workers -----------------------------------------------------------------------------
 
     async def register(self, count: int) -> None:
-        """`count` more workers, who do not ask for jobs yet."""
+        """Register `count` more workers, without granting credit yet."""
         places = range(len(self.workers), len(self.workers) + count)
         fresh = [Worker(self._inbox, place) for place in places]
 
@@ -273,7 +273,7 @@ class Fleet:
         self.workers += fresh
 
     async def return_all(self, workers: Sequence[Worker]) -> None:
-        """Registered workers have found this leader and tell what they run."""
+        """Reconnect registered workers to this leader, each with its running attempts."""
 
         async def one(worker: Worker) -> None:
             held = list(self.registry.held_attempts(worker.id).items())
@@ -283,7 +283,7 @@ class Fleet:
         await asyncio.gather(*(one(worker) for worker in workers))
 
     def take_in(self, spread: bool = False) -> int:
-        """Workers begin what they were sent; `spread`: as if some had begun long ago."""
+        """Start the jobs that workers received. With `spread`, act as if some began long ago."""
         began, last_ms = time.thread_time(), self.jobs_last_ms
         now_ms, count = self.clock.monotonic_ms(), 0
         for worker, jobs in self._inbox:
@@ -298,7 +298,7 @@ class Fleet:
         return count
 
     def beat(self, workers: Sequence[Worker]) -> None:
-        """Heartbeats, as they come off the sockets."""
+        """Process one heartbeat frame from each of these workers."""
         seen, decode = self.registry.note_alive, frame_codec.decode
         for worker in workers:
             frame = decode(HEARTBEAT)
@@ -306,7 +306,7 @@ class Fleet:
             assert frame is not None
 
     def _ended(self) -> list[Held]:
-        """The jobs that have ended since this was asked last."""
+        """Return the jobs that have ended since the last call."""
         began, now = time.thread_time(), self.clock.monotonic_ms() // TICK_MS
         slots = [self._ends.pop(slot, None) for slot in range(self._looked_at + 1, now + 1)]
         ended = [held for slot in slots if slot for held in self._held(slot)]
@@ -320,7 +320,7 @@ class Fleet:
             yield self.workers[place], job_id, attempt
 
     def finish(self, held: Sequence[Held]) -> None:
-        """Each of these jobs is done, and its worker says so in a frame of its own."""
+        """Complete these jobs, each with its own frame from its worker."""
         began = time.thread_time()
         told = [
             (worker, encode(("done", 1, [(job_id, attempt, None, None)], 1)))
@@ -328,7 +328,7 @@ class Fleet:
         ]
         self.aside_s += time.thread_time() - began
         registry = self.registry
-        for worker, data in told:  # what a connection does with a frame of results
+        for worker, data in told:  # Handle each frame as a worker connection does.
             frame = frame_codec.decode(data)
             assert isinstance(frame, from_worker.Done)
             registry.note_alive(worker.id)
@@ -338,14 +338,14 @@ class Fleet:
             worker.running -= 1
 
     async def settled(self) -> None:
-        """All that was said is booked."""
+        """Wait until all submissions and reports are applied."""
         while (  # noqa: ASYNC110  (virtual time)
             self._tasks or any(worker.intake.unacknowledged for worker in self.workers)
         ):
             await asyncio.sleep(COMMIT_S)
 
     def ending(self, count: int) -> list[Held]:
-        """Take jobs out of the workers' hands that would go on for long."""
+        """Remove and return the `count` running jobs that would end last."""
         taken: list[Held] = []
         for end in sorted(self._ends, reverse=True):
             slot = self._ends[end]
@@ -357,8 +357,8 @@ class Fleet:
     # -- time ------------------------------------------------------------------------------------
 
     async def live(self, seconds: float, jobs_per_s: int = 0) -> dict[str, int]:
-        """Time passes: workers that are not silent speak every third of the TTL, jobs end when they
-        end, new ones are submitted. Returns what was done."""
+        """Run for `seconds`: workers that are not silent send a heartbeat every third of the TTL,
+        due jobs end, and new jobs are submitted. Return the count of each."""
         ticks = round(seconds * 1000 / TICK_MS)
         groups = BEAT_MS // TICK_MS
         vocal = [worker for worker in self.workers if not worker.is_silent]

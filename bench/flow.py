@@ -1,7 +1,7 @@
-"""Jobs flow through a whole cluster, from a client's POST to the booked result, and all is counted.
+"""Measures the flow of jobs through a whole cluster, from a client's POST to the applied result.
 
-Nodes, worker and load generator are processes of their own; this one is the load generator. Nothing
-is sampled: CPU time is the kernel's, counts are the nodes' own, the outcome is checked.
+The nodes and the worker are separate processes, and this process generates the load. Nothing is
+sampled: CPU time comes from the kernel and counts from the nodes. The outcome is verified.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ STALL = "quorate_loop_longest_stall_seconds"
 
 
 def snapshot_flags(jobs: int) -> tuple[str, str]:
-    """For a node that leads: it begins a snapshot after some 60 % of so many jobs. An entry takes
-    some 100 bytes for each, and a leader waits for half as much again as the setting says."""
+    """Return flags that make the leader start a snapshot after about 60 % of `jobs`. A job takes
+    about 100 bytes of log, and a leader waits for 1.5 times the configured size."""
     return "--snapshot-journal-mb", str(max(jobs // JOBS_PER_MB, 1))
 
 
@@ -59,9 +59,9 @@ class Load:
     payload_bytes: int = 100
     clients: int = 2
     ahead_jobs: int = 20_000  # how far submission may run ahead of completion
-    is_varied: bool = False  # payloads that hardly compress; else all are alike
-    customers: int = 0  # each job is for one of so many, at random; 0: for nobody
-    is_keyed: bool = True  # whether the customer is a key of its job; it is the payload anyway
+    is_varied: bool = False  # Whether payloads barely compress, instead of being identical.
+    customers: int = 0  # Each job gets one of this many random customers. 0 means none.
+    is_keyed: bool = True  # Whether the customer is a limit key as well as the payload.
     name: str = "noop"
 
     def body(self) -> bytes:
@@ -69,7 +69,7 @@ class Load:
         return make(self.batch, self.name, self.payload_bytes)
 
     def bodies(self) -> Iterator[bytes]:
-        """One after the other, for ever."""
+        """Return an endless iterator of request bodies."""
         if not self.customers:
             return repeat(self.body())
         rng = random.Random(1)
@@ -78,7 +78,7 @@ class Load:
         )
 
     def _for_customers(self, rng: random.Random) -> bytes:
-        """The payload is the customer, and as long as others."""
+        """Return a batch whose payloads are customer names, padded to `payload_bytes`."""
         each = [f"c{rng.randrange(self.customers)}" for _ in range(self.batch)]
         jobs = [
             f'{{"name":"{self.name}","payload":"{customer:<{self.payload_bytes - 2}}"'
@@ -90,22 +90,22 @@ class Load:
 
 @dataclass
 class Flow:
-    """What a run took. `shares` are of leader, followers, worker and client."""
+    """The results of a run. `shares` is the usage of leader, followers, worker and client."""
 
     load: Load
     seconds: float
     shares: dict[str, Usage]
-    counts: dict[str, float]  # the leader's, of this run
+    counts: dict[str, float]  # The increase of the leader's counters during the run.
     posts: Latencies
     rss_mb: int  # of the largest node
     history_bytes: int
     holds: bool
-    longest_stall_ms: float  # of the leader's loop since its start, a busy machine's part included
+    longest_stall_ms: float  # Of the leader's loop since its start, in wall-clock time.
     stalls: Latencies = field(default_factory=Latencies)
 
     @property
     def snapshots(self) -> int:
-        """That the leader began meanwhile; all are finished."""
+        """The number of snapshots that the leader took during the run."""
         return int(self.counts["quorate_raft_snapshots_taken"])
 
     @property
@@ -123,7 +123,7 @@ class Flow:
         return {"cpu": f"{self.cpu_us() / 100:.3f} s per 10,000 jobs ({parts})"}
 
     def per_job(self) -> dict[str, str]:
-        """Bytes and steps of the leader."""
+        """Return the leader's bytes, entries and fsyncs relative to the number of jobs."""
         jobs, counts = self.load.jobs, self.counts
         thousands = jobs / 1000
         return {
@@ -147,7 +147,7 @@ class Flow:
 
 
 class Meter:
-    """Reads the processes and the leader's counters twice."""
+    """Reads the processes' usage and the leader's counters before and after a run."""
 
     def __init__(self, cluster: LocalCluster, leader: NodeChild) -> None:
         self._cluster = cluster
@@ -162,8 +162,8 @@ class Meter:
         self._shares = self._read()
 
     async def stop(self) -> dict[str, Usage]:
-        """What each kind of process used, with what they still do when the last job has ended: the
-        followers' applying, history, a snapshot that was begun."""
+        """Return the usage of each kind of process. It includes work that follows the last job:
+        applying on followers, writing the history, and finishing a snapshot."""
         await replicas_equal(self._cluster)
         await self._cluster.until(self._no_snapshot, "the snapshots to be written", SNAPSHOT_S)
         await self.history_grew_bytes()
@@ -173,7 +173,7 @@ class Meter:
         return not any(any(node.data.rglob("taking-*")) for node in self._cluster.nodes)
 
     async def counted(self) -> dict[str, float]:
-        """What the leader counted; 0 for what it does not count."""
+        """Return the increase of each of the leader's counters, or 0 if it is missing."""
         after = await counters(self._cluster, self._leader)
         return {name: after.get(name, 0.0) - self._counts.get(name, 0.0) for name in COUNTERS}
 
@@ -181,7 +181,7 @@ class Meter:
         return (await counters(self._cluster, self._leader))[STALL] * 1000
 
     async def history_grew_bytes(self) -> int:
-        """Once it grows no more: finished jobs are written a little later."""
+        """Wait until the history's delayed writes have ended, and return its growth."""
         before, size = -1, history_bytes(self._leader)
         while before != size:
             await asyncio.sleep(0.3)
@@ -212,7 +212,7 @@ async def counters(cluster: LocalCluster, node: NodeChild) -> dict[str, float]:
 
 
 def history_bytes(node: NodeChild) -> int:
-    """Pages of the history in use, in the file or in its log."""
+    """Return the bytes of the history's pages in use, in the file or in its WAL."""
     path = node.data / "history.sqlite"
     with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
         (pages,) = database.execute("PRAGMA page_count").fetchone()
@@ -236,7 +236,7 @@ async def end_to_end(cluster: LocalCluster, load: Load) -> Flow:
         shares = await meter.stop()
     counts = await meter.counted()
     after = await cluster.jobs()
-    once = counts["quorate_assigned_jobs"] == load.jobs  # none was given out twice
+    once = counts["quorate_assigned_jobs"] == load.jobs  # No job was assigned twice.
     done = after["completed"] - before["completed"] == load.jobs
     holds = once and done and after["pending"] == after["running"] == 0
     return Flow(
@@ -253,7 +253,7 @@ async def end_to_end(cluster: LocalCluster, load: Load) -> Flow:
 
 
 async def submission(cluster: LocalCluster, load: Load) -> Flow:
-    """Only the way in: nobody takes the jobs."""
+    """Measure submission only. No worker takes the jobs."""
     leader = await cluster.leader()
     connector = aiohttp.TCPConnector(limit=0)
     async with aiohttp.ClientSession(connector=connector, headers=shown_key()) as session:

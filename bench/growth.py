@@ -1,8 +1,8 @@
-"""What an operation costs the leader among ten times as many of something, in CPU time.
+"""Measures how the leader's CPU time per operation grows when a table is ten times larger.
 
-`python -m bench.growth`: keys with a limit of one, schedules, and workers that each have a label
-and a queue of their own. The log commits at once, without disk, followers and sockets. `--share
-0.1` measures a tenth of these sizes, which is the least.
+`python -m bench.growth` varies the number of keys with a limit of one, of schedules, and of workers
+with their own label and queue. The log commits immediately, without disk, followers or sockets.
+`--share 0.1` uses a tenth of the sizes, which is the minimum.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workers.job_requirements import Wants
 
 ROUNDS = 15
-AT_ONCE = 50  # schedules
+AT_ONCE = 50  # Schedules per log entry.
 HOUR_MS = 3_600_000
 SLOTS = 4
 
@@ -42,7 +42,7 @@ def timed(costs: Costs, what: str, count: int) -> Iterator[None]:
 
 
 async def keys(size: int) -> Costs:
-    """Each with a job that waits."""
+    """Measure assign, complete and submit with `size` limit keys that each have a pending job."""
     leader, costs = await _leader(), Costs()
     await leader.proposer.propose(SetLimit("key", "customer", "", 1))
     await leader.submit_keyed(size)
@@ -60,7 +60,7 @@ async def keys(size: int) -> Costs:
 
 
 async def schedules(size: int) -> Costs:
-    """All are due."""
+    """Measure creation and launch with `size` schedules that are all due."""
     leader, costs = await _leader(), Costs()
     first_ms = leader.raft.now_ms
     for start in range(0, size, AT_ONCE):
@@ -84,7 +84,7 @@ async def schedules(size: int) -> Costs:
 
 
 async def workers(size: int) -> Costs:
-    """A job alone, for anybody, for one host by its label, and for one by its queue."""
+    """Measure registration, and dispatch of one job to any worker, by label, and by queue."""
     leader, costs, hosts = await _leader(), Costs(), list[Host]()
     leader.registry.grant(leader.worker_id, 0)
     for number in range(size):
@@ -128,7 +128,7 @@ async def _leader() -> Leader:
 
 
 def _settle() -> None:
-    """What has been made is not looked at again, as in a node."""
+    """Exclude existing objects from garbage collection, as a node does."""
     gc.collect()
     gc.freeze()
 
@@ -141,7 +141,7 @@ SUBJECTS: dict[str, tuple[int, Subject]] = {
 
 
 def measure(share: float) -> Iterator[tuple[str, str, float, float]]:
-    """Subject, operation, and its cost in microseconds among a tenth and among all."""
+    """Yield subject, operation, and its microseconds at a tenth of the size and at full size."""
     for what, (full, subject) in SUBJECTS.items():
         size, found = int(full * share), list[Costs]()
         for count in (size // 10, size):
@@ -153,7 +153,7 @@ def measure(share: float) -> Iterator[tuple[str, str, float, float]]:
 
 
 def _usual(rounds: list[float]) -> float:
-    """The lower quartile: others share the machine."""
+    """Return the lower quartile, because other processes share the machine."""
     return sorted(rounds)[len(rounds) // 4]
 
 

@@ -1,4 +1,4 @@
-"""What all rows share: requests to a cluster, its memory, quantiles, and a result to report."""
+"""Shared code of all rows: requests to a cluster, memory readings, quantiles and results."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Result:
 
 @dataclass(frozen=True)
 class Scale:
-    """How large a run is. `quick` is for trying, `full` for the record."""
+    """The size of a run. `quick` is for trying things out, and `full` for published figures."""
 
     name: str
     submissions: int
@@ -50,15 +50,15 @@ class Scale:
     timers: int
     kills: int
     restart_jobs: int
-    faults: int  # of the failover rows F: kills; a third of it pauses, cuts and stalls
+    faults: int  # Kills in the failover rows F. Other kinds of fault use a fraction of it.
     partition_s: float
     schedules: int  # that are idle while others fire
     fires_per_s: int
     burst: int  # schedules that are due at the same moment
-    variant_jobs: int  # of the rows V, where a batch has 1,000
-    pending: int = 1_000_000  # while something else is measured
-    many_jobs: int = 0  # rows P6 and P9 once more with so many; 0: not
-    rounds: int = 1  # of the rows M and V, whose variants take turns
+    variant_jobs: int  # Jobs of the rows V, for batches of 1,000.
+    pending: int = 1_000_000  # Jobs that wait while something else is measured.
+    many_jobs: int = 0  # Rows P6 and P9 are repeated with this many jobs, unless it is 0.
+    rounds: int = 1  # Rounds of the rows whose variants alternate.
     finished: int = 100_000  # jobs in a history
 
 
@@ -95,7 +95,7 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 def summary_ms(values: Sequence[float]) -> dict[str, str]:
     """Percentiles of an HdrHistogram."""
-    from bench.histogram import Latencies  # of the group `bench`, which tests do without
+    from bench.histogram import Latencies  # Needs the dependency group `bench`, which tests lack.
 
     return Latencies(values).summary()
 
@@ -110,7 +110,7 @@ def rss_mb(cluster: LocalCluster) -> list[int]:
 
 
 async def replicas_equal(cluster: LocalCluster) -> bool:
-    """Whether all running nodes come to the same digest at the same log position."""
+    """Whether all running nodes reach the same digest at the same log index."""
     running = [node for node in cluster.nodes if node.is_running]
     try:
         states = await last_states(cluster, running, 30)
@@ -121,7 +121,7 @@ async def replicas_equal(cluster: LocalCluster) -> bool:
 
 @contextlib.asynccontextmanager
 async def bare_echo(cluster: LocalCluster, folder: Path) -> AsyncIterator[str]:
-    """The address of an aiohttp server that does nothing but answer."""
+    """Start an aiohttp echo server, and yield its URL."""
     (port,) = free_ports(1)
     echo = Child("echo", [sys.executable, "-m", "bench.echo", str(port)], folder, {})
 
@@ -152,7 +152,7 @@ def batch_body(count: int, name: str, payload_bytes: int = 100, extra: str = "")
 
 
 def varied_body(count: int, name: str, payload_bytes: int = 100) -> bytes:
-    """A batch whose payloads differ and hardly compress: random digits of base 16."""
+    """Return a batch of random hexadecimal payloads, which barely compress."""
     rng = random.Random(1)
     texts = [rng.randbytes((payload_bytes - 2) // 2).hex() for _ in range(count)]
     jobs = [f'{{"name":"{name}","payload":"{text}"}}' for text in texts]

@@ -1,4 +1,4 @@
-"""Latencies in an HdrHistogram: three digits at any size, nothing sampled, nothing averaged."""
+"""Records every latency in an HdrHistogram, with three significant digits at any magnitude."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Latencies:
             self.add_ms(value_ms)
 
     def add_ms(self, value_ms: float) -> None:
-        # What two clocks of one machine make negative, and what is beyond all bounds, still counts.
+        # Clamp instead of dropping: clock differences can make a value negative, or it may be huge.
         value_us = min(max(round(value_ms * 1000), LOWEST_US), HIGHEST_US)
         self._histogram.record_value(value_us)
 
@@ -33,6 +33,6 @@ class Latencies:
         return value_us / 1000
 
     def summary(self, *names: str) -> dict[str, str]:
-        """Percentiles by name, all of PERCENTILES when none is named, and how many there were."""
+        """Return the named percentiles (by default all of `PERCENTILES`) and the count."""
         shown = {name: f"{self.at_ms(PERCENTILES[name]):.2f} ms" for name in names or PERCENTILES}
         return {**shown, "n": str(len(self))}

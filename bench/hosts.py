@@ -1,7 +1,7 @@
-"""Workers that each have a label of their own, and jobs that each want another worker.
+"""A placement workload: each worker has its own label, and each job wants a different worker.
 
-As where a command runs on every host, or where jobs say how much memory they need. Also for hosts
-that are away: whoever waits for those must cost nobody anything.
+This happens when a command runs on every host, or when jobs state their memory needs. It also has
+jobs for absent hosts, which must not slow down anything else while they wait.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from quorate.node import Node
 
 HOSTS = 1_000
 AWAY = 10_000
-AT_ONCE = 100  # workers that come together
+AT_ONCE = 100  # Workers that register or report concurrently.
 SLOTS = 4
-FAR_MS = 1 << 42  # nobody sends heartbeats here
+FAR_MS = 1 << 42  # Keeps the workers alive without heartbeats.
 PATIENCE_SECONDS = 60.0
 
 Post = Callable[[str, Any], Awaitable[Any]]
@@ -39,7 +39,7 @@ class Host:
 
 
 def wishes(n: int) -> dict[str, dict[str, Any]]:
-    """What the job for one host says, in several ways."""
+    """Return each kind of placement option for the job that belongs to host `n`."""
     host = {"host": f"h{n}"}
     return {
         "requires": {"requires": host},
@@ -50,7 +50,7 @@ def wishes(n: int) -> dict[str, dict[str, Any]]:
 
 
 class Hosts:
-    """`post` sends a request to the node, which leads."""
+    """Runs the workload. `post` sends a request to the node, which must be the leader."""
 
     def __init__(self, node: Node, post: Post) -> None:
         self._registry = node.services.registry
@@ -58,7 +58,7 @@ class Hosts:
         self._hosts: list[Host] = []
 
     async def steps(self) -> AsyncIterator[str]:
-        """Tells what has just been done."""
+        """Run the steps, and yield a description after each one."""
         await self._come(f"h{n}" for n in range(HOSTS))
         yield f"{HOSTS:,} hosts come"
         for way in wishes(0):

@@ -1,10 +1,9 @@
-"""How long the costliest requests hold a node's loop, in ms: whoever else asks waits so long.
+"""Measures how long the most expensive requests block a node's event loop, in ms.
 
-`python -m bench.loop`: a node in this process, every request and frame of `bench.extremes` from a
-thread, and a watch over each turn of the loop. What counts is the CPU time of the thread with the
-loop, and what takes too long is asked once more, so that a busy machine accuses nobody. Ends with 1
-if both take longer than `--limit` ms, or the first one twice as long. With `--odd` it takes long:
-`--only` chooses.
+`python -m bench.loop` starts a node in this process, sends it every request and frame of
+`bench.extremes` from a thread, and times each callback. It measures the loop thread's CPU time, and
+repeats a slow request once, so that a busy machine causes no false alarms. The exit code is 1 if
+both tries exceed `--limit` ms, or the first exceeds twice that. `--odd` is slow; use `--only` too.
 """
 
 from __future__ import annotations
@@ -44,21 +43,21 @@ from quorate.wire.frames import SUBPROTOCOL
 
 ROOT = str(Path(__file__).parents[1])
 SAMPLE_SECONDS = 0.003
-SHOWN = 10  # of the dearest, whether they kept to the limit or not
+SHOWN = 10  # This many of the slowest requests are listed, even if they are within the limit.
 CREATED = 201
-QUIET_SECONDS = 2.0  # after which a frame counts as answered
+QUIET_SECONDS = 2.0  # After this time, a frame counts as handled.
 REGISTER = msgspec.msgpack.encode(["register", {"tasks": ["t"]}])
 
 
 class Watch:
-    """The costliest turn of this thread's loop since the last `read`, and where it was seen."""
+    """Tracks the slowest callback of this thread's loop since the last `read`, and its location."""
 
     def __init__(self) -> None:
         self._thread = threading.get_ident()
         self._longest_s = 0.0
         self._place = ""
         self._begun: float | None = None
-        self._seen: dict[str, int] = {}  # in this turn, how often
+        self._seen: dict[str, int] = {}  # Stack samples of the current callback, by location.
 
     @contextmanager
     def on(self) -> Iterator[None]:
@@ -98,14 +97,14 @@ class Watch:
             self._seen[place] = self._seen.get(place, 0) + 1
 
     def read(self) -> tuple[float, str]:
-        """In ms."""
+        """Return the slowest callback's CPU time in ms and its location, and reset both."""
         found = self._longest_s * 1000, self._place
         self._longest_s, self._place = 0.0, ""
         return found
 
 
 def send(port: int, ask: Ask) -> int:
-    """The status; 0 when the node ended the connection instead."""
+    """Send a request. Return its status, or 0 if the node closed the connection instead."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=120)
     with suppress(OSError, http.client.HTTPException):
         try:
@@ -120,7 +119,7 @@ def send(port: int, ask: Ask) -> int:
 
 
 def send_frame(port: int, kind: str) -> None:
-    """As a worker that then listens until the node has said everything."""
+    """Send a frame as a worker, and read the node's replies for `QUIET_SECONDS`."""
     said = [frame(kind)] if kind == "register" else [REGISTER, frame(kind)]
 
     async def talk() -> None:
@@ -132,7 +131,7 @@ def send_frame(port: int, kind: str) -> None:
             for each in said:
                 await worker.send_bytes(each)
                 if each is said[0]:
-                    await worker.receive()  # it is registered, or refused
+                    await worker.receive()  # Wait for the reply to the registration.
             with suppress(TimeoutError):
                 async with asyncio.timeout(QUIET_SECONDS):
                     async for _ in worker:
@@ -142,7 +141,7 @@ def send_frame(port: int, kind: str) -> None:
 
 
 class Survey:
-    """Asks one thing after the other and tells what took too long."""
+    """Sends the requests one at a time, and reports those that blocked the loop for too long."""
 
     def __init__(self, node: Node, port: int, limit_ms: float) -> None:
         self._node = node
@@ -231,12 +230,12 @@ class Survey:
         self._tell(took_ms, took_ms, what, place)
 
     async def _held(self) -> tuple[float, str]:
-        await asyncio.sleep(0.01)  # for what is done behind the answer
+        await asyncio.sleep(0.01)  # Include work that follows the response.
         return self._watch.read()
 
     def _tell(self, took_ms: float, again_ms: float, what: str, place: str) -> None:
         self.count += 1
-        # What changes something finds less to do when it is asked again: so twice the limit counts.
+        # A repeated write may have less to do, so a first try above twice the limit also fails.
         counted_ms = max(min(took_ms, again_ms), took_ms / 2)
         self.slow += counted_ms > self._limit_ms
         self.dearest = heapq.nlargest(SHOWN, (*self.dearest, (counted_ms, what)))

@@ -1,7 +1,7 @@
-"""What the machine was like during a run: nothing can be compared without it.
+"""Describes the machine's condition during a run, without which figures cannot be compared.
 
-Virtual machines change their speed by the minute, and their disks more so. So a run states what a
-fixed piece of Python took, what an fsync took, and what share of its time the host took away.
+The speed of virtual machines and their disks varies by the minute. So each run reports the time of
+a fixed Python loop, the time of an fsync, and the share of CPU time that the host stole.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 LOOP_TURNS = 500_000
 SYNCS = 300
-SYNC_BYTES = 400  # an entry with one job
+SYNC_BYTES = 400  # The size of a log entry with one job.
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class Weather:
 
 
 def weather(folder: Path | None = None) -> Weather:
-    """Takes about a second. `folder` is on the disk that is asked."""
+    """Measure the machine, which takes about a second. `folder` selects the disk."""
     syncs = sorted(_syncs_ms(folder))
     return Weather(
         min(_loop_ms() for _ in range(3)),
@@ -45,7 +45,7 @@ def weather(folder: Path | None = None) -> Weather:
 
 
 def between(before: Weather, after: Weather) -> str:
-    """What a reader of the figures of a run has to know of the machine."""
+    """Describe the machine's condition before, during and after a run."""
     text = f"Before: {before}; after: {after}."
     passed = {name: after.jiffies[name] - count for name, count in before.jiffies.items()}
     if sum(passed.values()):

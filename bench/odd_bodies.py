@@ -1,4 +1,4 @@
-"""Bodies that no route wants, in every form; see `extremes`."""
+"""Invalid request bodies in every format, which all routes must refuse; see `extremes`."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ JSON, PACKED, LINES = "application/json", "application/msgpack", "application/x-
 
 
 class Body(NamedTuple):
-    """What a request carries; `what` says what is extreme about it."""
+    """A request body. `what` says what is extreme about it."""
 
     what: str
-    content: Any  # bytes as they are, anything else as JSON
+    content: Any  # Bytes are sent unchanged, and anything else as JSON.
     kind: str = JSON
 
 
 def odd_bodies(size: int) -> Iterator[Body]:
-    """Bodies of `size` bytes that no route wants, and that each has to find wrong."""
+    """Yield invalid bodies of about `size` bytes."""
     digits = b"9" * (size - 20)
     yield Body("opened and never closed", b"[" * size)
     yield Body("nested objects", b'{"a":' * (size // 5))
@@ -47,7 +47,7 @@ def odd_bodies(size: int) -> Iterator[Body]:
 
 
 def crowded_bodies(size: int, names: Iterable[str]) -> Iterator[Body]:
-    """Fields that take some items, with as many of the smallest as there is room for."""
+    """Yield bodies that fill each named list field with as many tiny items as fit in `size`."""
     for name in names:
         for item in (b"{}", b'""', b"0"):
             items = b",".join([item] * ((size - len(name) - 8) // (len(item) + 1)))

@@ -1,4 +1,4 @@
-"""Schedules and calendars that take long to think through; see `extremes`."""
+"""Schedules and calendars that are expensive to evaluate; see `extremes`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NEVER = "0 0 30 2 *"
 
 
 def schedules() -> Iterator[tuple[str, dict[str, Any]]]:
-    """The most expensive ones that are taken, or refused after much thought."""
+    """Yield the schedule definitions that are most expensive to accept or to refuse."""
     every = [{"schedule": f"{n} * * * * *"} for n in range(20)]
     yield "many triggers, all taken out", {"any_of": every, "except": [{"schedule": "* * * * * *"}]}
     yield (

@@ -1,9 +1,9 @@
-"""Jobs that commit with data of a database: how long after the commit the cluster has them, and how
-fast a relay works off what has gathered.
+"""Measures the transactional outbox: the delay from a database commit until the cluster has the
+job, and how fast a relay drains a backlog.
 
     python -m bench.outbox postgresql://localhost/test --rate 200 --seconds 10 --backlog 100000
 
-The database gets the table `quorate_outbox`, and all that is in it is deleted.
+It creates the table `quorate_outbox` in the database, and deletes all rows of that table.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def noop(number: int) -> None: ...
 
 
 def connect(database: Database) -> Any:
-    """As an application does: a relay has its own way to wait for the lock of SQLite."""
+    """Connect with a busy timeout for SQLite, as an application would. A relay has its own way."""
     link = database.connect()
     if database.dialect.name == "sqlite":
         link.execute("PRAGMA busy_timeout = 5000")
@@ -42,7 +42,7 @@ def connect(database: Database) -> Any:
 
 
 def commit_steadily(database: Database, rate: float, seconds: float) -> dict[int, float]:
-    """When each job was committed."""
+    """Commit jobs at about `rate` per second, and return each job's commit time."""
     committed: dict[int, float] = {}
     with closing(connect(database)) as link:
         cursor = link.cursor()
@@ -103,7 +103,7 @@ async def main() -> None:
         async with LocalCluster(Path(folder), nodes=1) as cluster, Client(cluster.urls) as client:
             async with relay(args.database, cluster.urls):
                 fill(database, 1)
-                await emptied(database)  # so it has started
+                await emptied(database)  # The relay has started now.
                 committed = await asyncio.to_thread(
                     commit_steadily, database, args.rate, args.seconds
                 )

@@ -1,4 +1,4 @@
-"""Single jobs at a steady pace: how long after its submission each began to run."""
+"""Submits single jobs at a steady rate, and measures the latency from submission to start."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Submit = Callable[[], Awaitable[str]]
 
 
 async def paced(act: Callable[[], Coroutine[Any, Any, None]], count: int) -> None:
-    """Does it `count` times, RATE times a second, whether the one before has ended or not."""
+    """Start `act` `count` times at `RATE` per second, without waiting for earlier calls."""
     start = time.perf_counter()
     async with asyncio.TaskGroup() as group:
         for number in range(count):
@@ -28,7 +28,7 @@ async def paced(act: Callable[[], Coroutine[Any, Any, None]], count: int) -> Non
 
 
 def by_post(session: aiohttp.ClientSession, url: str) -> Submit:
-    """A plain request to one node, which no client's code delays."""
+    """Return a function that submits with a plain POST to one node, without the SDK's overhead."""
     body = job_json("stamp")
 
     async def submit() -> str:
@@ -39,7 +39,7 @@ def by_post(session: aiohttp.ClientSession, url: str) -> Submit:
 
 
 async def submitted(submit: Submit, count: int) -> dict[str, float]:
-    """When each was about to be submitted, by id. `submit` makes a job `stamp`, returns its id."""
+    """Return the time just before each submission, by job id. `submit` submits a `stamp` job."""
     sent_at: dict[str, float] = {}
 
     async def one() -> None:
@@ -51,7 +51,7 @@ async def submitted(submit: Submit, count: int) -> dict[str, float]:
 
 
 async def to_start_ms(cluster: LocalCluster, sent_at: Mapping[str, float]) -> list[float]:
-    """From before the submission to the task's first line. RuntimeError for a job without one."""
+    """Return each job's ms from submission to start. Raises RuntimeError if a job did not run."""
     leader, took_ms = await cluster.leader(), []
     for job_id, at in sent_at.items():
         job = await cluster.get(f"/v1/jobs/{job_id}?wait=10", leader)

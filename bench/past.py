@@ -1,9 +1,9 @@
-"""A history of millions of finished jobs, written in its own format without running one.
+"""Writes a history file with millions of finished jobs directly, without running any job.
 
-Four of them ended each second, which makes ten million in thirty days, or more if there are more:
-200 tasks in 20 queues, one job in fifty failed, and one in 100,000 is of task `rare`. The first
-half a million are made one by one. All others are the same again with later ids and times, as fifty
-million would take an hour.
+Four jobs end per second, which is ten million in thirty days. Larger histories are denser. There
+are 200 tasks in 20 queues, one job in fifty failed, and one in 100,000 has the task `rare`. Only
+the first half million are generated, because fifty million would take an hour. The rest are copies
+with later ids and times.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from cluster.history.sqlite_store import Store
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workers.attempt_cost import Rate, Spent
 
-ROWS = 1_024  # in a chunk, as upkeep leaves them
+ROWS = 1_024  # Jobs per chunk, as after the history's maintenance.
 SPAN_MS = 30 * hourly_and_daily_totals.DAY_MS
-SPARSE_MS = SPAN_MS // 10_000_000  # between two that ended, at most
-MADE = 512  # chunks whose jobs are made; after them come the same ones again
+SPARSE_MS = SPAN_MS // 10_000_000  # The longest interval between two finished jobs.
+MADE = 512  # The number of generated chunks. Later chunks are copies of them.
 TASKS, QUEUES = 200, 20
 RARE_EVERY = 100_000
 TAGS = ((), ("nightly",), ("eu", "gold"))
@@ -42,7 +42,7 @@ RARE = JobSpec("rare", "queue-0")
 
 
 class Kind(NamedTuple):
-    """What jobs they are. `failed`: which part of them; `rate`: what they pay, if anything."""
+    """The mix of jobs. `failed` is the share that failed, and `rate` is their price, if any."""
 
     span_ms: int = SPAN_MS
     specs: Sequence[JobSpec] = SPECS
@@ -54,14 +54,14 @@ USUAL = Kind()
 
 
 def write(path: Path, jobs: int, now_ms: int, kind: Kind = USUAL) -> None:
-    """`jobs` with the ids from 1 on, the last of which ends now."""
+    """Write `jobs` jobs with ids from 1. The last one ends at `now_ms`."""
     store = Store(path)
     append(store, _chunks(jobs, now_ms, kind))
     store.close()
 
 
 def append(store: Store, chunks: Iterator[bytes]) -> None:
-    """Each of one band."""
+    """Insert encoded chunks, each of which must hold the ids of a single band."""
     while some := [*islice(chunks, 64)]:
         with transaction(store.db):
             inserts = ChunkInserter(store.db)
@@ -72,7 +72,7 @@ def append(store: Store, chunks: Iterator[bytes]) -> None:
 
 
 def _chunks(jobs: int, now_ms: int, kind: Kind) -> Iterator[bytes]:
-    """Each of one band. The first one lacks the id 0, so it is not among those that come again."""
+    """Yield encoded chunks, each within one band. The first lacks id 0, so it is never copied."""
     chance, every_ms = random.Random(1), min(SPARSE_MS, kind.span_ms // jobs)
     made: list[bytes] = []
     for number, first in enumerate(range(0, jobs + 1, ROWS)):
@@ -90,8 +90,8 @@ def _chunks(jobs: int, now_ms: int, kind: Kind) -> Iterator[bytes]:
 
 
 def later(encoded: bytes, jobs: int, later_ms: int) -> bytes:
-    """The same chunk, so many jobs and so much time later. Numbers are stored as what they are
-    above the first or the lowest one, so that one is all that changes."""
+    """Return the chunk with its ids and times shifted. A column stores offsets from its first or
+    lowest value, so only that base value has to change."""
     count, columns = msgpack.decode(encoded)
     for name, column in zip(chunk_codec.FIELDS, columns, strict=False):
         if name == "job_id":
@@ -108,8 +108,8 @@ def _post(db: sqlite3.Connection) -> None:
 
 
 def sum_up(path: Path) -> None:
-    """The sums that a node makes in its idle time. Those of one whole day stand for all that come
-    after it: they are alike, and what is read for an answer is as much."""
+    """Build the totals and search indexes that a node builds when it is idle. One full day's totals
+    are copied to all later days, which are similar and equally expensive to read."""
     store = Store(path, 0)
     for found in hourly_and_daily_totals.TotalsAggregator(store.db, store.chunk).steps():
         if found is not None:
@@ -132,7 +132,7 @@ def sum_up(path: Path) -> None:
 
 
 def _repeat_day(db: sqlite3.Connection) -> bool:
-    """False: the second day is not over yet, so there is no whole one."""
+    """Copy the first full day's totals. Return False if no full day is aggregated yet."""
     days = db.execute(
         "SELECT DISTINCT start_ms FROM total WHERE span_ms = ? ORDER BY start_ms",
         (hourly_and_daily_totals.DAY_MS,),
@@ -144,7 +144,7 @@ def _repeat_day(db: sqlite3.Connection) -> bool:
 
 
 def repeat_day(db: sqlite3.Connection, day_ms: int) -> None:
-    """Within a transaction."""
+    """Copy the totals of the day `day_ms` to all later days. Call this within a transaction."""
     (last_ms,) = db.execute("SELECT max(finished_ms) FROM chunk").fetchone()
     for later_ms in range(
         hourly_and_daily_totals.DAY_MS, last_ms - day_ms, hourly_and_daily_totals.DAY_MS
@@ -168,7 +168,7 @@ def values(ids: range, finished_ms: Sequence[int], kind: Kind, chance: random.Ra
     due_ms = [at - int(took % 50) for at, took in zip(started_ms, took_ms, strict=True)]
     found: Values = {
         "job_id": [*ids],
-        "index": [1] * len(ids),  # of one log entry, which nobody merges any further
+        "index": [1] * len(ids),  # One log entry, so that maintenance merges nothing.
         "status": ["failed" if each else "completed" for each in has_failed],
         "name": [spec.name for spec in specs],
         "queue": [spec.queue for spec in specs],

@@ -1,4 +1,4 @@
-"""Where a row of the route table is asked, and queries that it has to refuse."""
+"""Concrete paths for the rows of the route table, and invalid queries for them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec.structs import fields
 
 from cluster.api.endpoint_framework import Query
 
-JOB = 20_001  # one of ten thousand and more that wait for their time
+JOB = 20_001  # The id of one of the delayed jobs that `extremes.preparation` submits.
 PARAMETERS = {
     "{job_id}": str(JOB), "{schedule_id}": "costly", "{backfill_id}": "1", "{name}": "full",
     "{worker_id}": "w1", "{member_id}": "nobody:1", "{key_id}": "k1",
@@ -20,7 +20,7 @@ PARAMETERS = {
 HOLDS_ON_TO = {
     "DELETE /v1/schedules/{schedule_id}",
     "DELETE /v1/calendars/{name}",
-}  # others need it
+}  # These get another name, because later requests need the real objects.
 
 LENGTH = 7_000  # about as long as a request line may be
 VALUES = {
@@ -45,6 +45,6 @@ def path_of(row: str) -> str:
 
 
 def odd_queries(query: type[Query]) -> Iterator[tuple[str, str]]:
-    """What is odd about it, and the query."""
+    """Yield a description and a query string for each odd value of each field."""
     for field, (what, value) in product(fields(query), VALUES.items()):
         yield f"`{field.encode_name}` of {what}", f"{field.encode_name}={value}"

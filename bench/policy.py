@@ -1,7 +1,7 @@
-"""A leader with jobs of many customers, in this process: who gets what, when, and what it costs.
+"""Measures queue policies (fairness, limits, circuit breakers) with a leader in this process.
 
-The log commits at once and the worker is a timer. Who waits for how long is found out in virtual
-time: it follows from the leader's decisions alone, however busy the machine is.
+The log commits immediately and the worker is a timer. Waiting times are measured in virtual time,
+so they depend only on the leader's decisions and not on how busy the machine is.
 """
 
 from __future__ import annotations
@@ -28,12 +28,11 @@ from quorate.testing.simulation.clock import SimClock
 
 KEY = "customer"
 BATCH = 1_000
-REFUSED_S = 0.05  # until a call of a service that is down has failed
+REFUSED_S = 0.05  # The time that a call to an unavailable service takes to fail.
 
 
 class TimedWorker(CountingSink):
-    """Takes what it is given and completes it after `job_s`, more or less. `began` tells when each
-    job came."""
+    """A worker that completes each job after about `job_s`. `began` has each job's start time."""
 
     def __init__(self, leader: Leader, job_s: float) -> None:
         super().__init__()
@@ -64,7 +63,7 @@ class TimedWorker(CountingSink):
 
 
 class Caller(TimedWorker):
-    """Its jobs call a service that is down until `back_s`. `called` tells when it met that."""
+    """A worker whose jobs fail until `back_s`. `called` has the times of the failed calls."""
 
     def __init__(self, leader: Leader, job_s: float, back_s: float) -> None:
         super().__init__(leader, job_s)
@@ -85,7 +84,7 @@ class Caller(TimedWorker):
 
 
 async def submit(leader: Leader, customers: Sequence[str]) -> range:
-    """A job for each, or for nobody if they are all "". Their ids."""
+    """Submit one job per customer, and return the ids. If all names are "", jobs have no key."""
     first = leader.raft.state.next_job_id
     for start in range(0, len(customers), BATCH):
         some = customers[start : start + BATCH]
@@ -100,7 +99,7 @@ async def submit(leader: Leader, customers: Sequence[str]) -> range:
 
 
 async def shared(job_s: float) -> tuple[Leader, TimedWorker]:
-    """A leader whose queue the customers share, and a worker for it that has no work yet."""
+    """Return a leader whose queue is shared fairly by customer, and a worker without credit."""
     leader = Leader(SimClock(asyncio.get_running_loop()))
     worker = leader.sink = TimedWorker(leader, job_s)
     await leader.lead()
@@ -109,7 +108,7 @@ async def shared(job_s: float) -> tuple[Leader, TimedWorker]:
 
 
 async def neighbour(waiting: int, slots: int, jobs: int, every_s: float) -> list[float]:
-    """How long each job of one customer waits while another has so many."""
+    """Return the waiting times of one customer's jobs while another has `waiting` jobs queued."""
     leader, worker = await shared(0.2)
     await submit(leader, ["loud"] * waiting)
     leader.registry.grant(leader.worker_id, slots)
@@ -125,17 +124,17 @@ async def neighbour(waiting: int, slots: int, jobs: int, every_s: float) -> list
 
 
 class Outage(NamedTuple):
-    """How the calls of a service that was down went, and what became of the jobs."""
+    """The calls that an unavailable service received, and the outcome of the jobs."""
 
-    at_first: int  # calls before the breaker held them back
-    probes_s: list[float]  # between each of the later ones and the one before
+    at_first: int  # Calls before the circuit breaker opened.
+    probes_s: list[float]  # The interval before each later call.
     retries: int
     dead: int
     completed: int
 
     def holds(self, jobs: int, slots: int, breaker: int) -> bool:
-        """Whether the service was left alone, and no job paid for that: those that called it before
-        the breaker opened have failed, and nobody else."""
+        """Whether the breaker protected the service, only the calls before it opened counted as
+        failures, and all jobs completed in the end."""
         return (
             self.at_first <= slots + breaker
             and min(self.probes_s) >= PROBE_MS / 1_000
@@ -145,7 +144,7 @@ class Outage(NamedTuple):
 
 
 async def outage(jobs: int, slots: int, down_s: float, breaker: int) -> Outage:
-    """A service is down from the start while so many jobs call it."""
+    """Run `jobs` jobs that call a service that is down for the first `down_s` seconds."""
     leader = Leader(SimClock(asyncio.get_running_loop()))
     worker = leader.sink = Caller(leader, 0.1, down_s)
     await leader.lead()
@@ -166,8 +165,8 @@ async def outage(jobs: int, slots: int, down_s: float, breaker: int) -> Outage:
 
 
 async def jain(slots: int, few: int) -> float:
-    """Jain's index of what two customers get of the slots as long as both have jobs that wait, if
-    one has ten times as many: 1 is equal, 0.5 is all for one."""
+    """Return Jain's fairness index for two customers, one of which has ten times as many jobs. It
+    is measured while both have pending jobs. 1 means equal shares, and 0.5 means one gets all."""
     leader, worker = await shared(0.1)
     many, others = await submit(leader, ["a"] * 10 * few), await submit(leader, ["b"] * few)
     leader.registry.grant(leader.worker_id, slots)
@@ -178,8 +177,8 @@ async def jain(slots: int, few: int) -> float:
 
 
 async def cpu_seconds(jobs: int, keys: int, slots: int, *, is_limited: bool) -> float:
-    """CPU time of this thread for the whole life of so many jobs in random order, `slots` of them
-    at a time; with a limit of one for each of the `keys`, or without keys."""
+    """Return this thread's CPU time to submit, assign and complete `jobs` jobs, `slots` at a time.
+    With `is_limited`, each job has one of `keys` random keys, each with a limit of one."""
     rng, leader = random.Random(1), Leader()
     await leader.lead()
     if is_limited:

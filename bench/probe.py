@@ -1,8 +1,8 @@
-"""A process of its own that asks /livez again and again: a loop that stands still says nothing.
+"""Polls /livez from a separate process, to detect stalls of a node's event loop.
 
-`python -m bench.probe URL PAUSE_MS`, until its standard input ends; then it prints the answers'
-times in milliseconds, in the order in which they came. In a process of its own because the load
-generator's loop has stalls, too.
+`python -m bench.probe URL PAUSE_MS` runs until its standard input ends, and then prints the
+response times in milliseconds, in order. It is a separate process because the load generator's own
+loop stalls too.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def main() -> None:
 
 @contextlib.asynccontextmanager
 async def probed(url: str, pause_ms: float = PAUSE_MS) -> AsyncIterator[Latencies]:
-    """How long a node took to say that it lives; filled in at the end of the block."""
+    """Probe a node during the block. The yielded latencies are filled in when the block ends."""
     answers = Latencies()
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "bench.probe", url, str(pause_ms),

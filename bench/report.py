@@ -1,7 +1,7 @@
-"""The table of targets in docs/judge/performance.md, with the figures of a run.
+"""Fills the table of targets in docs/judge/performance.md with the figures of a run.
 
-Targets are judged by the figures themselves, so that a row cannot be called reached by hand. What
-limits a row and what would move it is written in the page and kept.
+The figures alone decide whether a target is reached, so nobody can mark it as reached by hand. The
+page's text about what limits each row and what would improve it is kept.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _NUMBER = re.compile(r"-?[\d,]+(?:\.\d+)?")
 
 @dataclass(frozen=True)
 class Bound:
-    """A figure by its name in a result, and what it must not go beyond."""
+    """A limit for the named figure of a result: a maximum, or a minimum if `at_least`."""
 
     figure: str
     limit: float
@@ -34,10 +34,10 @@ class Bound:
 
 @dataclass(frozen=True)
 class Target:
-    """What of a row's results is shown and judged; a row's other results are left out."""
+    """The figures of a row that are checked and shown. Results without them are left out."""
 
     bounds: tuple[Bound, ...]
-    shown: tuple[str, ...] = ()  # besides what is judged
+    shown: tuple[str, ...] = ()  # Figures that are shown but not checked.
 
     def of(self, results: Sequence[Result], row: str) -> list[Result]:
         names = {bound.figure for bound in self.bounds}

@@ -1,7 +1,7 @@
-"""Where each microsecond of a job goes at P2: `python -m bench.spend`.
+"""Breaks down the CPU time per job under the load of P2: `python -m bench.spend`.
 
-Each process is sampled by py-spy in a run of its own. How much CPU time it used says the kernel,
-what for say the samples: each belongs to the innermost frame that stands in GROUPS.
+py-spy samples each process in a separate run. The kernel gives the total CPU time, and the samples
+divide it up: each sample belongs to its innermost frame that matches GROUPS.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from pathlib import Path
 
 from bench.flame import ROLES, py_spy, recorded
 
-# Wherever such a frame stands in the stack, all below it is spent for it.
+# A sample belongs to one of these groups if any frame of its stack matches.
 COMMANDS = (
     ("apply: submit", r"^submit_jobs "),
     ("apply: assign", r"^assign_jobs "),
     ("apply: complete", r"^complete_jobs "),
 )
-# The first pattern that fits a frame, of frames from the innermost on, names what it is spent for.
+# Otherwise, the innermost matching frame decides, by the first pattern that it matches.
 GROUPS = (
     ("decode entries", r"cluster/machine/commands"),
     ("apply: the rest", r"cluster/(machine/|timerwheel|raft_state)"),
@@ -52,14 +52,14 @@ GROUPS = (
 )
 _PATTERNS = [(name, re.compile(pattern)) for name, pattern in GROUPS]
 _OUTER = [(name, re.compile(pattern)) for name, pattern in COMMANDS]
-# For the disk, for work, for the interpreter lock: py-spy takes some of it for work.
+# Frames that wait for the disk, for work or for the GIL. py-spy counts some of them as active.
 WAITS = re.compile(r"sync(_data|_folder)? \(cluster|DiskThread\._take|^_worker |Condition\.wait ")
 ELSEWHERE = "elsewhere"
 LEAST_US = 0.05
 
 
 def group_of(stack: list[str]) -> str:
-    """`stack` from the outermost frame on, each as py-spy writes it: `function (file:line)`."""
+    """Return a sample's group. `stack` has `function (file:line)` frames, outermost first."""
     for name, pattern in _OUTER:
         if any(pattern.search(frame) for frame in stack):
             return name
@@ -71,7 +71,7 @@ def group_of(stack: list[str]) -> str:
 
 
 def shares_of(samples: str) -> dict[str, float]:
-    """Of one process: what share of its time each group took. Lines are `frame;frame count`."""
+    """Return each group's share of one process's samples, given as `frame;frame count` lines."""
     counts: Counter[str] = Counter()
     for line in samples.splitlines():
         text, _, count = line.rpartition(" ")

@@ -1,8 +1,8 @@
-"""How long a node's loop stands still for a snapshot of a large state: taken, loaded, installed.
+"""Measures how long a node's event loop stalls while a large snapshot is taken or loaded.
 
-`python -m bench.stalls --jobs 1000000`: one process, a loop that looks at the clock every
-millisecond, and the product's own child, files and machine. The digest after the way through the
-file must be the digest before it.
+`python -m bench.stalls --jobs 1000000` runs in one process, whose loop reads the clock every
+millisecond. It uses the product's forked child, files and state machine. The digest must be the
+same after the state has been written and loaded.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ GROUP = 1000
 
 @dataclass
 class Gap:
-    """The longest time between two looks at the clock, in ms."""
+    """The longest time between two clock readings, and the total duration of the block."""
 
     longest_ms: float = 0.0
     took_s: float = 0.0
@@ -71,7 +71,7 @@ def node() -> RaftState:
         SystemClock(),
         "http://a",
         lambda *_: None,  # type: ignore[arg-type]
-        level=HIGHEST_LEVEL,  # as in a cluster of one release; below it snapshots have no blocks
+        level=HIGHEST_LEVEL,  # As in an upgraded cluster. Old levels' snapshots have no blocks.
     )
     ready = ReadyQueues()
     raft.before_restored(ready.prepare)

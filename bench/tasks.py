@@ -25,42 +25,42 @@ async def echo(payload: str) -> str:
 
 @app.task()
 async def stamp(payload: str) -> float:
-    """When it really started, by the machine's clock."""
+    """Returns the time at which it started, by the machine's clock."""
     return time.time()
 
 
 @app.task()
 def spend(file: str, tokens: int) -> None:
-    """A call of a provider, which writes down when it came and what it cost."""
+    """Simulates a call to a provider, by appending its time and tokens to a file."""
     with Path(file).open("a", encoding="utf-8") as counted:
         counted.write(f"{time.time()} {tokens}\n")
 
 
 @app.task()
 async def hold(seconds: float) -> None:
-    """Runs for so long."""
+    """Sleeps for `seconds`."""
     await asyncio.sleep(seconds)
 
 
 @app.task()
 async def limited(seconds: float) -> None:
-    """The same under another name, which has a limit of its own."""
+    """Like `hold`, but a separate task so that it can have its own limit."""
     await asyncio.sleep(seconds)
 
 
 @app.task()
 async def paused() -> None:
-    """Nobody starts it."""
+    """A task for jobs that are not meant to start."""
 
 
 @app.task()
 async def broken() -> None:
-    """What it needs is down."""
+    """Row Q4 opens this task's circuit breaker."""
 
 
 @app.task()
 async def serve(customer: str) -> None:
-    """Fails if the same customer is served twice at a time. One that begins with x is nobody."""
+    """Fails if two jobs of one customer overlap. Names that start with x are exempt."""
     if customer in _served:
         raise RuntimeError(f"{customer.strip()} is served already")
     if not customer.startswith("x"):
@@ -79,7 +79,7 @@ async def _now() -> float:
 
 @app.task()
 async def step_and_submit(plan: tuple[int, str], ctx: Context) -> list[tuple[int, int]]:
-    """How many microseconds a step takes, and a submission, so many times in turn."""
+    """Alternates steps and submissions, and returns the microseconds that each pair took."""
     (turns, urls), took = plan, list[tuple[int, int]]()
     async with Client(urls) as client:
         for turn in range(turns):
@@ -94,7 +94,7 @@ async def step_and_submit(plan: tuple[int, str], ctx: Context) -> list[tuple[int
 
 @app.task()
 async def save_steps(count: int, ctx: Context) -> int:
-    """One step after the other."""
+    """Saves `count` empty steps in sequence."""
     for step in range(count):
         await ctx.run(step, _nothing)
     return count
@@ -102,7 +102,7 @@ async def save_steps(count: int, ctx: Context) -> int:
 
 @app.task(timeout=600)
 async def hear(plan: tuple[int, str], ctx: Context) -> list[float]:
-    """How many seconds ago each of so many events was sent, when it was heard."""
+    """Waits for several events, and returns each one's seconds from sending to receipt."""
     took = list[float]()
     for turn in range(plan[0]):
         event = await ctx.event(("event", turn), plan[1], timeout="1h")

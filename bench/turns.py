@@ -1,4 +1,4 @@
-"""Variants that are compared take turns, for the machine changes its speed by the minute."""
+"""Picks the typical run of a variant. Variants take turns, because the machine's speed varies."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ Run = TypeVar("Run")
 
 
 def middle(runs: Sequence[Run], rate: Callable[[Run], float]) -> Run:
-    """The run with the median rate; of two in the middle the faster one."""
+    """Return the run with the median rate, or the faster of the two middle runs."""
     return sorted(runs, key=rate)[len(runs) // 2]

@@ -1,8 +1,8 @@
-"""What processes took from the machine: CPU time by process and thread, memory, bytes written.
+"""Reads the resource usage of processes from /proc: CPU time by thread, memory, bytes written.
 
-Read from /proc before and after. CPU time comes from the kernel's scheduler, in nanoseconds; the
-hundredths of a second in `stat` are too coarse for a short run. Only for children that have ended
-(a snapshot is written by one) there is nothing finer.
+CPU time comes from the kernel's scheduler in nanoseconds, because the hundredths of a second in
+`stat` are too coarse for a short run. `stat` is used only for exited children, such as the process
+that writes a snapshot, for which there is nothing finer.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True)
 class Usage:
-    """Of one process since it began. The first thread runs the event loop."""
+    """The usage of one process since its start. Its first thread runs the event loop."""
 
     loop_cpu_s: float
     threads_cpu_s: float
-    children_cpu_s: float  # that have ended
-    written_bytes: int  # handed to the disk below the page cache; none on a tmpfs
-    loop_waited_s: float  # ready to run, while others had the core
+    children_cpu_s: float  # Of children that have exited.
+    written_bytes: int  # Bytes sent to the disk below the page cache. It is 0 on a tmpfs.
+    loop_waited_s: float  # The time that the loop was runnable but waiting for a core.
 
     @property
     def cpu_s(self) -> float:
@@ -54,11 +54,11 @@ NOTHING = Usage(0.0, 0.0, 0.0, 0, 0.0)
 
 
 def usage_of(pid: int) -> Usage:
-    """What a process has used until now; a thread that has ended is forgotten."""
+    """Return a process's usage so far. Threads that have exited are not included."""
     process = Path(f"/proc/{pid}")
     by_thread: dict[int, list[float]] = {}
     for task in (process / "task").iterdir():
-        with suppress(FileNotFoundError, ProcessLookupError):  # it has ended just now
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has just exited.
             times_ns = (task / "schedstat").read_text().split()[:2]
             by_thread[int(task.name)] = [int(ns) / NS_PER_S for ns in times_ns]
     loop_cpu_s, loop_waited_s = by_thread.pop(pid, (0.0, 0.0))

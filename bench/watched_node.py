@@ -1,11 +1,11 @@
-"""A node as `node.py` starts it, which writes down for how long its loop was held, and where.
+"""Starts a node as `node.py` does, and records how long and where its event loop is blocked.
 
-A timer of the loop looks every few ms at the CPU time of its thread: whoever else asks has waited
-for what passed since the last look. A busy machine does not count, as that takes no CPU time here.
-`DATA.held` gets a line for each time: when, by the machine's monotonic clock, for how many ms, how
-many ms the timer was late by the clock on the wall, and the place.
+A timer reads the loop thread's CPU time every few ms. The increase since the last reading is how
+long other requests had to wait. A busy machine does not count, because waiting takes no CPU time.
+`DATA.held` gets one line per stall: the monotonic time, the CPU time in ms, the timer's wall-clock
+delay in ms, and the code location.
 
-With `HURRY` in its environment, mass actions and their undo go so many times their pace.
+The environment variable `HURRY` multiplies the pace of bulk actions and their undo.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from cluster.api.undo import undo_routes
 from cluster.vitals.event_loop_watchdog import stack_line
 
 TICK_S = 0.005
-TOLD_MS = 15  # what takes less is not written down
+TOLD_MS = 15  # Shorter stalls are not recorded.
 SAMPLE_S = 0.01
 FRAMES = 5
 
 
 class Pulse:
-    """Begin it on the loop."""
+    """Records the stalls of the running loop. Create it on that loop."""
 
     def __init__(self, file: Path) -> None:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._file = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        self._seen = Counter[str]()  # since the last look, how often
+        self._seen = Counter[str]()  # Stack samples since the last tick, by location.
         self._at_s, self._cpu_s = time.monotonic(), time.thread_time()
         threading.Thread(target=self._sample, daemon=True).start()
         self._loop.call_later(TICK_S, self._look)

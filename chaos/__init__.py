@@ -1,1 +1,1 @@
-"""Ways to break a cluster on purpose: `sim/` in one deterministic process, `live/` on real ones."""
+"""Fault injection: `sim/` simulates clusters deterministically, and `live/` breaks real ones."""

@@ -1,8 +1,8 @@
-"""Is there an order in which a sequential object could have given the answers that clients saw?
+"""A linearizability checker: could a sequential object have given the responses that clients saw?
 
-The search of Wing and Gong with Lowe's memory: an operation may take effect between its call and
-its return; one without an answer may take effect at any time after its call, or never. Knows
-nothing of what it checks: a model says what an operation does to a state.
+It uses the search of Wing and Gong with Lowe's memoization. An operation may take effect between
+its call and its return. An operation without a response may take effect at any time after its call,
+or never. The caller supplies a model that says how an operation changes the state.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ STATES_MAX = 2_000_000
 
 
 class TooHardError(Exception):
-    """More states than `states_max`: the history has too many operations without an answer."""
+    """The search exceeded `states_max`, because too many operations have no response."""
 
 
 class Impossible:
-    """What a model returns when the operation cannot have had its answer in this state."""
+    """A model returns this when the operation cannot have had its response in the given state."""
 
 
 IMPOSSIBLE = Impossible()
@@ -27,9 +27,8 @@ IMPOSSIBLE = Impossible()
 
 @dataclass(frozen=True)
 class Operation:
-    """`called` and `returned` are times of one clock, or positions in one record of events.
-
-    `answer` None: the client never learned what became of it, and `returned` is infinite."""
+    """One client operation. `called` and `returned` are times of one clock, or positions in one
+    event log. If the client got no response, `answer` is None and `returned` is infinite."""
 
     called: float
     returned: float
@@ -46,18 +45,18 @@ def unanswered(called: float, what: Hashable, who: str = "") -> Operation:
     return Operation(called, math.inf, what, None, who)
 
 
-# (state, operation) -> the state behind it, or IMPOSSIBLE.
+# (state, operation) -> the next state, or IMPOSSIBLE.
 Model = Callable[[Hashable, Operation], Hashable]
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """Without an order, `longest` is the longest beginning of one and `state` where it ends."""
+    """The result. On failure, `longest` is the longest valid prefix and `state` its end state."""
 
     holds: bool
     longest: tuple[Operation, ...]
     state: Hashable
-    stuck: tuple[Operation, ...] = ()  # what would have to come next, and cannot
+    stuck: tuple[Operation, ...] = ()  # The candidates to come next, none of which fits.
 
     def __str__(self) -> str:
         if self.holds:
@@ -82,7 +81,7 @@ def check(
 
 
 class _Search:
-    """Depth first. A node is the set of operations that took effect and the state they led to."""
+    """A depth-first search. A node is a set of applied operations and the resulting state."""
 
     def __init__(self, operations: Sequence[Operation], step: Model, states_max: int) -> None:
         self._operations = operations
@@ -111,7 +110,7 @@ class _Search:
                 one = self._operations[position]
                 after = self._step(state, one)
                 if after is IMPOSSIBLE or (one.is_open and after == state):
-                    continue  # what changes nothing and told nobody may as well not have happened
+                    continue  # An unanswered operation without effect can be left out.
                 now_taken = taken | 1 << position
                 if (now_taken, after) in seen:
                     continue
@@ -127,7 +126,7 @@ class _Search:
         return self._verdict(False, self._longest, self._state)
 
     def _candidates(self, taken: int, first: int) -> list[int]:
-        """What may take effect next: called before the first return of what has not yet."""
+        """Return the unapplied operations that were called before any of them returned."""
         found, horizon = [], math.inf
         for position in range(first, len(self._operations)):
             if taken >> position & 1:

@@ -1,1 +1,1 @@
-"""What single steps cost, in microseconds of CPU time per operation, in one process."""
+"""Microbenchmarks of single steps, in microseconds of CPU time per operation, in one process."""

@@ -1,4 +1,4 @@
-"""`python -m bench.micro`: a table on standard output and, unless told otherwise, in `runs.md`."""
+"""`python -m bench.micro` prints the microbenchmarks, and by default appends them to `runs.md`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ JOBS = 10_000
 
 
 def steps(parts: tuple[str, ...], jobs: int, folder: Path) -> list[tuple[str, Step]]:
-    """All steps of some parts; `jobs` is how many operations a step does, more or less."""
+    """Return all steps of these parts. `jobs` is roughly the number of operations per step."""
     found = []
     for part in parts:
         module = importlib.import_module(f"bench.micro.{part}")

@@ -1,5 +1,4 @@
-"""The client SDK's part of a job: from payloads to the body of a request, and from its answer to
-handles."""
+"""Microbenchmarks of the client SDK: encoding a submission and decoding its response."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Log entries to bytes and back: encoded once by the leader, decoded by every node."""
+"""Microbenchmarks of log entries, which the leader encodes once and every node decodes."""
 
 from __future__ import annotations
 

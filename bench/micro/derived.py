@@ -1,4 +1,4 @@
-"""What every node derives from effects: ready queues, metrics, and what the history is given."""
+"""Microbenchmarks of what every node derives from effects: ready queues, metrics and history."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def _metrics(jobs: int) -> Work:
 
 
 class _Subscribed:
-    """Stands for the replica: keeps who wants to hear of effects."""
+    """A stub of `RaftState` that collects the listeners for effects."""
 
     listeners: list[EffectsListener]
 
@@ -72,7 +72,7 @@ class _Subscribed:
 
 
 class _Shelf:
-    """Stands for the history: takes rows, as its buffer does."""
+    """A stub of the history that only buffers rows."""
 
     def __init__(self) -> None:
         self.rows: list[object] = []

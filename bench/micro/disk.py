@@ -1,4 +1,4 @@
-"""The journal's files and the history's, on the disk of the temporary folder."""
+"""Microbenchmarks of journal and history writes, on the disk of the temporary folder."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def _appending(
 
 
 def _writing(folder: Path, jobs: int, store: Store | None = None) -> Work:
-    """From finished jobs, as the machine leaves them, to rows in the file."""
+    """Prepare the work of writing finished jobs from effects into the history file."""
     store = store or Store(folder / f"history{next(_numbers)}.sqlite")
     state = replay.state_after(replay.submissions(jobs), replay.assignments(jobs))
     completed = replay.book(state, replay.completions(jobs))
@@ -78,7 +78,7 @@ def _writing(folder: Path, jobs: int, store: Store | None = None) -> Work:
 
 
 def _summing(folder: Path, jobs: int) -> Work:
-    """What the upkeep does for jobs that are written."""
+    """Prepare the maintenance work that follows the writing of jobs."""
     path = folder / f"history{next(_numbers)}.sqlite"
     store = Store(path)
     _writing(folder, jobs, store)()

@@ -1,4 +1,4 @@
-"""A batch request from its bytes to the groups of one command."""
+"""Microbenchmarks of decoding a batch request and grouping its jobs for one command."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _reading_alike(jobs: int) -> Work:
 
 
 def _grouping(jobs: int, names: list[str]) -> Work:
-    """Of a batch whose jobs take these names in turn."""
+    """Prepare the grouping of batches whose jobs are spread evenly over these task names."""
     bodies, settings = [batch_body(BATCH // len(names), name) for name in names], Settings()
     batches = [[item for body in bodies for item in _decode(body)] for _ in range(jobs // BATCH)]
     return lambda: [run_to_end(group_jobs(items, NOW_MS, settings)) for items in batches]

@@ -1,6 +1,6 @@
-"""The leader's own part of a job: dispatcher and proposer, with a log that commits at once.
+"""Microbenchmarks of the leader's dispatcher and proposer, with a log that commits immediately.
 
-Commits cost nothing here but `apply`; without disk, followers and sockets.
+There is no disk, follower or socket, so a commit costs only its `apply`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Jobs
 
 GRACE_MS = 2_000
-SMALL = 10  # jobs at a time where no batch forms
+SMALL = 10  # Jobs per submission in the small-submission step.
 
 Story = Callable[["Leader", int], Coroutine[Any, Any, Callable[[], Coroutine[Any, Any, None]]]]
 
@@ -57,7 +57,7 @@ def steps(jobs: int, folder: Path) -> list[Step]:
 
 
 class CountingSink:
-    """A worker's connection that takes everything and says when it has enough."""
+    """A worker connection that encodes and counts jobs, and lets a caller wait for a count."""
 
     def __init__(self) -> None:
         self.taken = 0
@@ -83,7 +83,7 @@ class CountingSink:
 
 
 class Leader:
-    """The parts of a node that leads; made inside a running loop."""
+    """The parts of a leader node. Create it inside a running event loop."""
 
     def __init__(self, clock: Clock | None = None) -> None:
         config = ConsensusConfig("me", "me", (), Path("/nowhere"))
@@ -124,7 +124,7 @@ class Leader:
             await self.proposer.propose(SubmitJobs([]))
 
     async def run_all(self, jobs: int) -> None:
-        """To their end."""
+        """Assign and complete all jobs."""
         await self.assign_all(jobs)
         await self.complete_all(jobs)
 
@@ -140,7 +140,7 @@ class Leader:
 
 
 def _telling(story: Story, jobs: int) -> Callable[[], Work]:
-    """`story` prepares on a loop of its own and gives the part that is timed."""
+    """Turn a scenario into a step. `story` sets up on its own loop, and returns the timed part."""
 
     def prepare() -> Work:
         runner = asyncio.Runner()
@@ -171,7 +171,7 @@ async def _assign(leader: Leader, jobs: int) -> Callable[[], Coroutine[Any, Any,
 
 
 async def _assign_limited(leader: Leader, jobs: int) -> Callable[[], Coroutine[Any, Any, None]]:
-    """None of them binds."""
+    """Assign under concurrency and rate limits that are never reached."""
     queue, most = replay.SPEC.queue, 1_000_000
     await leader.proposer.propose(SetLimit("queue", queue, "", most, rate_of(most, 1_000, most)))
     return await _assign(leader, jobs)

@@ -1,4 +1,4 @@
-"""`apply` of decoded batches of a thousand, by command: what every node does for every entry."""
+"""Microbenchmarks of `apply`, which every node runs, for each command in batches of 1,000."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def _intake(before: list[Batch], timed: list[Batch]) -> Callable[[], Work]:
 
 
 def _launching(count: int) -> Callable[[], Work]:
-    """Intervals, each launched again and again, in entries of a hundred."""
+    """Prepare repeated launches of 100 interval schedules, with 100 launches per log entry."""
     every_ms = 1_000
     made = [
         entry(PutSchedule(f"s{n}", SPEC, replay.PAYLOAD, "", every_ms, NOW_MS + every_ms))

@@ -1,4 +1,4 @@
-"""The log of a batch's life, and a state that is as far as one likes."""
+"""Builds the log entries of a batch's lifecycle, and the state at any point of it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def submissions(jobs: int, run_at_ms: int = 0) -> list[Batch]:
 
 
 def ids(jobs: int) -> list[list[int]]:
-    """Of each batch, in the order of submission."""
+    """Return the job ids of each batch, in the order of submission."""
     return [list(range(first + 1, first + 1 + BATCH)) for first in range(0, jobs, BATCH)]
 
 
@@ -64,7 +64,7 @@ def book(state: State, batches: list[Batch]) -> list[Effects]:
 
 
 def state_after(*runs: list[Batch]) -> State:
-    """A worker is registered, then everything is booked."""
+    """Return a state with one registered worker, after applying these entries."""
     state = State()
     book(state, [registration()])
     for run in runs:

@@ -1,4 +1,4 @@
-"""The timing wheel alone."""
+"""Microbenchmarks of the timing wheel."""
 
 from __future__ import annotations
 

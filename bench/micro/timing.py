@@ -1,7 +1,7 @@
-"""One step, prepared anew for each round; the cheapest round counts.
+"""Times one step. The step is prepared anew for each round, and the fastest round counts.
 
-CPU time of this thread, so other processes only disturb it through caches; the collector is off, as
-nothing here makes cycles.
+It measures this thread's CPU time, so other processes interfere only through caches. The garbage
+collector is off, because nothing here creates cycles.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ Work = Callable[[], object]
 
 @dataclass(frozen=True)
 class Step:
-    """`prepare()` gives the work to be timed, which does `count` operations.
+    """One microbenchmark. `prepare()` returns the timed work, which does `count` operations.
 
-    With `waits` the time that passed counts instead: what a disk takes is no CPU time.
+    With `waits`, wall-clock time is measured instead, because waiting for a disk takes no CPU time.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""Frames between nodes, and frames between leader and worker."""
+"""Microbenchmarks of the frames between nodes, and between the leader and a worker."""
 
 from __future__ import annotations
 

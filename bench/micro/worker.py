@@ -1,4 +1,4 @@
-"""The worker SDK's part of a job: from decoded assignments to encoded results, for a no-op."""
+"""Microbenchmarks of the worker SDK, from decoded assignments to encoded results of no-op jobs."""
 
 from __future__ import annotations
 

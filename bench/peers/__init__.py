@@ -1,1 +1,1 @@
-"""The same work on other schedulers and queues, side by side with Quorate in one run."""
+"""Runs the same workloads on Quorate and on other schedulers and queues, for comparison."""

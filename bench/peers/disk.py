@@ -1,4 +1,4 @@
-"""How calm the disk of a run is: a queue that syncs for every job cannot be faster than that."""
+"""Measures the disk's fsync latency, which bounds any queue that syncs for every job."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SYNCS = 100
 
 
 def sync_ms(folder: Path) -> float:
-    """Median of a few writes of 4 KiB with fdatasync, one after the other."""
+    """Return the median time of sequential 4 KiB writes with fdatasync."""
     times = []
     with tempfile.TemporaryFile(dir=folder) as file:
         for _ in range(SYNCS):

@@ -25,10 +25,10 @@ from bench.peers.outcome import Ledger, check, latencies_ms
 from bench.peers.processes import Driver, Process, cpu_seconds, memory_mib
 
 PRODUCERS = 8
-FUNCTIONS = 32  # side by side
+FUNCTIONS = 32  # Concurrent durable functions.
 RATE_PER_S = 200
 BOOT_S = 60.0
-STALL_S = 20.0  # without progress
+STALL_S = 20.0  # A load fails after this long without progress.
 WARM_SHARE = 0.25  # of the duration of a measurement
 JIT_WARM_SHARE = 1.0  # Node.js compiles code only after it has run many times.
 
@@ -138,7 +138,7 @@ class Run:
     async def timed(self, seconds: float, least: int, tasks: Sequence[str] = kit.QUICK) -> Timing:
         """Measure a load that takes about `seconds`. The first call warms up with growing loads."""
         if tasks not in self._counts:
-            await self.load(len(self.clients), tasks)  # Everybody connects and loads their code.
+            await self.load(len(self.clients), tasks)  # The clients connect and load their code.
             timing = await self.load(least, tasks)
             warm_s = seconds * (JIT_WARM_SHARE if self.peer.is_node else WARM_SHARE)
             while timing.count < timing.capacity * warm_s / 2:

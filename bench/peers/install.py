@@ -1,7 +1,7 @@
-"""Says what the machine lacks for a peer, and installs the peer itself into its own environment.
+"""Reports what the machine lacks for a peer, and installs the peer into its own environment.
 
-System packages are named, never installed. A peer in Python gets a virtual environment, those in
-JavaScript share one folder of modules, so that nothing of theirs meets what Quorate depends on.
+System packages are named, but never installed. Each Python peer gets a virtual environment and the
+JavaScript peers share one module folder, so they never conflict with Quorate's dependencies.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _INSTALLED = "installed.txt"
 
 
 def missing(peer: Peer) -> list[str]:
-    """What somebody has to install before this peer can run, in words."""
+    """Return descriptions of the programs that the user must install for this peer."""
     lacks = []
     if peer.server == "redis" and shutil.which("redis-server") is None:
         lacks.append(REDIS_HINT)
@@ -100,7 +100,7 @@ def _wanted(peer: Peer) -> str:
 
 
 def _mark(peer: Peer) -> Path:
-    """The file that says what was installed; made empty when it is not there."""
+    """Return the file that lists the installed packages, and create it empty if it is missing."""
     assert peer.environment is not None
     peer.environment.mkdir(parents=True, exist_ok=True)
     path = peer.environment / f"{peer.name}-{_INSTALLED}"

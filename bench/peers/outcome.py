@@ -1,4 +1,4 @@
-"""The ledger of a run: which jobs ran and when; whether each ran exactly once."""
+"""Records which jobs of a run ran and when, and checks that each ran exactly once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Faults:
 
     lost: list[int]
     doubled: list[int]
-    unknown: list[int]  # ran and never were submitted
+    unknown: list[int]  # Jobs that ran but were never submitted.
 
     def __bool__(self) -> bool:
         return bool(self.lost or self.doubled or self.unknown)
@@ -55,7 +55,7 @@ def _written(path: Path) -> bytes:
 
 
 def _count(path: Path) -> int:
-    """How many records there are: a process fills its file from the front; the rest is zeros."""
+    """Count the records in a file. A process fills its file from the front; the rest is zeros."""
     with path.open("rb", buffering=0) as file:
 
         def is_free(place: int) -> bool:
@@ -82,7 +82,7 @@ class Ledger:
         return sorted(self.folder.glob("ran-*.bin"))
 
     def ran_count(self) -> int:
-        """How many tasks started so far: asks no server anything."""
+        """Return the number of tasks that have started, without querying any server."""
         return sum(map(_count, self._ran_paths()))
 
     def ran(self) -> list[Record]:

@@ -1,7 +1,7 @@
-"""Processes of a run: each leads a group and is ended by id; their CPU time and memory.
+"""Starts and stops the processes of a run, and measures their CPU time and memory.
 
-They stay in one session, because Linux shares a busy machine's cores between sessions first: a peer
-of many sessions would get more of it than one of few.
+Each process leads its own group. All stay in one session, because Linux divides busy cores between
+sessions first, so a peer with many sessions would get more CPU time than one with few.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing import Any
 from quorate.children import Child
 
 STOP_S = 15.0
-ORDER_S = 60.0  # the longest that one order may take
+ORDER_S = 60.0  # The timeout of one command to a client.
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
-_PPID, _CUTIME, _CSTIME = 1, 13, 14  # fields of /proc/*/stat, counted from behind the name
+_PPID, _CUTIME, _CSTIME = 1, 13, 14  # Fields of /proc/*/stat, counted from after the name.
 
 
 async def launch_group(
@@ -45,7 +45,7 @@ class Process(Child):
             raise RuntimeError(f"{self.name} ended: {self.log_text()[-3000:]}")
 
     async def end(self, number: int = signal.SIGTERM) -> None:
-        """A signal to the program, then SIGKILL to whatever of its group is still there."""
+        """Signal the program, wait for it, and then kill what remains of its process group."""
         if self._process is None:
             return
         self.signal(number)
@@ -57,7 +57,7 @@ class Process(Child):
 
 
 class Driver(Process):
-    """The peer's client: takes one order at a time and answers it."""
+    """A peer's client process, which executes and answers one command at a time."""
 
     launch = staticmethod(partial(launch_group, pipe=asyncio.subprocess.PIPE))
 
@@ -86,7 +86,7 @@ class Driver(Process):
 
 
 def family(roots: Iterable[int]) -> list[int]:
-    """The processes of `roots` that live, and all that descend from them."""
+    """Return the process ids in `roots` and those of all their descendants."""
     children: dict[int, list[int]] = {}
     for path in Path("/proc").glob("[0-9]*"):
         fields = _stat(int(path.name))
@@ -101,7 +101,7 @@ def family(roots: Iterable[int]) -> list[int]:
 
 
 def cpu_seconds(roots: Iterable[int]) -> float:
-    """User and system time of the family, with that of children which ended and were waited for."""
+    """Return the user and system time of the process trees, including reaped children."""
     seconds = 0.0
     for pid in family(roots):
         with contextlib.suppress(OSError):
@@ -112,7 +112,7 @@ def cpu_seconds(roots: Iterable[int]) -> float:
 
 
 def memory_mib(roots: Iterable[int]) -> float:
-    """Proportional set size of the family: pages shared by several count once."""
+    """Return the proportional set size of the process trees, so shared pages count once."""
     kib = 0
     for pid in family(roots):
         with contextlib.suppress(OSError):
@@ -123,7 +123,7 @@ def memory_mib(roots: Iterable[int]) -> float:
 
 
 def _stat(pid: int) -> list[str]:
-    """The fields behind the name in brackets; none when the process is gone."""
+    """Return the fields of /proc/PID/stat after the name, or [] if the process is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:

@@ -45,7 +45,7 @@ class Server(Protocol):
 
 
 class Redis:
-    """One Redis that answers a write after the append-only file went through fsync."""
+    """One Redis server that acknowledges a write after an fsync of its append-only file."""
 
     def __init__(self, folder: Path, program: str) -> None:
         (port,) = free_ports(1)
@@ -99,10 +99,10 @@ class Postgres:
 
 
 class Nats:
-    """Three servers in a cluster, of which two have a message before it is acknowledged.
+    """A cluster of three servers, two of which have a message before it is acknowledged.
 
-    They sync every two minutes, as is the default. Debian's release cannot sync before it answers;
-    to let the file system do it (`chattr +S`) costs it ten times more than later releases need.
+    They sync every two minutes, which is the default. Debian's release cannot sync before it
+    responds, and forcing that with `chattr +S` costs ten times more than later releases need.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -212,12 +212,12 @@ def program(kind: str) -> str:
 def release(kind: str) -> str:
     """The major and minor version that the server reports."""
     done = subprocess.run([program(kind), "--version"], capture_output=True, text=True, check=True)
-    found = re.search(r"\d+\.\d+", done.stdout.rpartition("(Server ")[2])  # as Temporal has it
+    found = re.search(r"\d+\.\d+", done.stdout.rpartition("(Server ")[2])  # Temporal's format.
     return found[0] if found else ""
 
 
 def postgres_program(name: str) -> Path | None:
-    """On the PATH or where Debian keeps it; the newest when there are several."""
+    """Find a PostgreSQL program on the PATH, or else in Debian's folder of the newest version."""
     on_path = shutil.which(name)
     packaged = sorted(Path("/").glob(f"{POSTGRES_FOLDERS[1:]}/{name}"))
     return Path(on_path).resolve() if on_path else next(reversed(packaged), None)
@@ -230,7 +230,7 @@ def _found(name: str) -> Path:
 
 
 def as_unprivileged() -> Sequence[str]:
-    """The words before a command that must not run as root; none when we are not root."""
+    """Return the command prefix that drops root privileges, or () if this process is not root."""
     if os.geteuid() != 0:
         return ()
     user = _unprivileged_user()
@@ -243,7 +243,7 @@ def _unprivileged_user() -> str:
 
 
 async def _listening(process: Process, port: int) -> None:
-    """Wait until somebody accepts connections there."""
+    """Wait until the port accepts connections. Fail if the process exits first."""
     async with asyncio.timeout(START_S):
         while True:
             process.check_running()

@@ -54,7 +54,7 @@ def values(table: str, name: str, figure: str, rounds: Sequence[Round]) -> list[
 
 
 def lines(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
-    """The table in Markdown, with the best row first. It is empty if nobody was measured."""
+    """The table in Markdown, with the best row first. It is empty if no peer was measured."""
     columns = COLUMNS[table]
     sign = -1 if columns[0].figure == "rate" else 1
     first = {

@@ -1,4 +1,4 @@
-"""F1: under load, the leader's process is killed with -9; time to the next commit."""
+"""F1: the time from a kill -9 of the leader under load to the next commit."""
 
 from __future__ import annotations
 

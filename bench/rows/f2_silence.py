@@ -1,5 +1,6 @@
-"""F2: under load, the leader falls silent without its connections closing: it is paused (SIGSTOP),
-or its network is gone (its port of the bridge is down; needs root). Time to the next commit.
+"""F2: the time to the next commit when a leader under load goes silent with open connections.
+
+The leader is paused with SIGSTOP, or its port on the network bridge is taken down (needs root).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from chaos.live.processes import LocalCluster, NodeChild
 
 TARGET = "p99 <= 1.2 s"
 SETTLE_S = (0.2, 0.8)
-SILENT_S = (0.0, 1.5)  # how much longer than the others need
+SILENT_S = (0.0, 1.5)  # How long the fault lasts after the cluster has recovered.
 SECRET = {"QUORATE_CLUSTER_SECRET": "only for this measurement"}
 
 Fault = Callable[[NodeChild], None]

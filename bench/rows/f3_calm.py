@@ -1,7 +1,7 @@
-"""F3: under load, trouble of a follower must not change who leads: the term stays what it was.
+"""F3: under load, a fault of a follower must not change the leader or the term.
 
-A stall of 200 ms, a restart after kill -9 and after SIGTERM, a partition and the return from it, a
-link that is cut between leader and one follower only (the last two need root).
+The faults are a 200 ms stall, a restart after kill -9 or SIGTERM, a partition that heals, and a cut
+link between the leader and one follower. The last two need root.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""F4: under load, leadership is handed over again and again, and by SIGTERM of the leader.
+"""F4: repeated leadership transfers under load, both on request and by SIGTERM of the leader.
 
-Measured: how long a transfer takes, and the longest time around it without any acknowledgement.
+It measures the duration of a transfer, and the longest time around it without an acknowledgement.
 """
 
 from __future__ import annotations

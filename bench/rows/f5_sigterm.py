@@ -1,8 +1,8 @@
-"""F5: under 500 jobs/s the leader is stopped by SIGTERM, again and again; at last all at once.
+"""F5: at 500 jobs/s, the leader is repeatedly stopped with SIGTERM, and finally all nodes are.
 
-Measured: the longest time without an accepted submission from the signal until a while after the
-process has ended, and as long without any signal, which is what machine and load do by themselves;
-and by the nodes' own logs, from the signal until the next leader's epoch was open.
+It measures the longest time without an accepted submission, from the signal until shortly after the
+process exits. An equally long period without a signal gives the baseline. It also reads the time
+from the signal until the next leader opened its epoch from the nodes' logs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from bench.harness import Result, Scale, quantile, replicas_equal
 from chaos.live.processes import LocalCluster, NodeChild
 
 TARGET = "<= 100 ms p99 without an accepted submission"
-BATCHES_PER_S = 10  # of 50 jobs; the probes come on top
+BATCHES_PER_S = 10  # Each has 50 jobs. The probes submit additional jobs.
 HANDOVERS_MIN = 30
 AFTER_S = 0.25
 HANDED_OVER = "handed leadership to"
@@ -78,7 +78,7 @@ async def _handovers(rig: Rig, count: int) -> Result:
 
 
 def _next_epoch_ms(rig: Rig, since_s: float) -> list[float]:
-    """From then to the first epoch that was opened afterwards, by the nodes' logs."""
+    """Return the ms from `since_s` until the next epoch was opened, by the nodes' logs."""
     opened = [at_s for node in rig.cluster.nodes for _, at_s in epochs(node) if at_s > since_s]
     return [(min(opened) - since_s) * 1000] if opened else []
 
@@ -88,7 +88,7 @@ def _accepted(rig: Rig) -> int:
 
 
 async def _all_at_once(cluster: LocalCluster) -> Result:
-    """Nobody is left to take over; the worker loses all of them."""
+    """Stop all nodes at once, so that none can take over and the worker loses them all."""
     clock = asyncio.get_running_loop()
     began_s = clock.time()
 

@@ -1,4 +1,4 @@
-"""L: submit to start of single jobs, as P4, while batches of other jobs come in all the time."""
+"""L: the latency from submission to start, as in P4, under a steady load of other jobs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def _beside(cluster: LocalCluster, per_s: int, count: int) -> Result:
     connector = aiohttp.TCPConnector(limit=0)
     async with probed(leader.url) as answers, aiohttp.ClientSession(connector=connector) as session:
         async with beside(session, leader.url, per_s) as load:
-            await asyncio.sleep(1.0)  # until it flows
+            await asyncio.sleep(1.0)  # Let the load build up.
             sent_at = await submitted(by_post(session, leader.url), count)
         latencies = await to_start_ms(cluster, sent_at)
 

@@ -1,7 +1,7 @@
-"""P10: what an idle cluster costs: CPU time and wake-ups of each node while nothing happens.
+"""P10: the CPU time and wake-ups of each node of an idle cluster.
 
-Once without workers, once with many that are connected and have nothing to do. Nothing may enter
-the log meanwhile.
+It is measured without workers, and with many idle connected workers. The log must not grow during
+either measurement.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from bench.harness import QUIET, TICKS_PER_S, Result, Scale, replicas_equal, rss
 from chaos.live.processes import LocalCluster, NodeChild
 from quorate.wire.frames import SUBPROTOCOL, encode
 
-SETTLE_S = 12.0  # until clocks are compared as seldom as they will be
+SETTLE_S = 12.0  # Until the nodes' clock comparisons have slowed to their steady rate.
 IDLE_S = {"quick": 20.0, "full": 60.0}
 WORKERS = 1_000
 BEAT_S = 3.0
@@ -27,7 +27,7 @@ HEARTBEAT = encode(("heartbeat",))
 
 @dataclass(frozen=True)
 class Spent:
-    """By one process so far."""
+    """One node's cumulative usage and applied index."""
 
     cpu_s: float
     wakeups: int
@@ -102,7 +102,7 @@ async def _spent(cluster: LocalCluster, node: NodeChild) -> Spent:
 
 
 class Crowd:
-    """Connected workers that take no job and say every few seconds that they live."""
+    """Connected workers that take no jobs and send a heartbeat every few seconds."""
 
     def __init__(self, cluster: LocalCluster, count: int) -> None:
         self._cluster = cluster
@@ -117,7 +117,7 @@ class Crowd:
         url = f"{leader.url}/v1/workers/stream"
         for _ in range(self._count):
             self._tasks.append(asyncio.create_task(self._live(url, registered)))
-            await asyncio.sleep(BEAT_S / self._count)  # so that they do not all beat at once
+            await asyncio.sleep(BEAT_S / self._count)  # Spread the heartbeats over time.
         for _ in range(self._count):
             await registered.acquire()
         return self

@@ -1,6 +1,6 @@
 """P11: 100,000 workers and 1,000,000 running jobs at one leader, in process and virtual time.
 
-What is real and what is not says `bench/fleet.py`. Figures are CPU time of the leader's thread.
+`bench/fleet.py` explains which parts are real. The figures are CPU time of the leader's thread.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from bench.harness import Result, Scale
 from cluster.main import GC_THRESHOLDS
 
 WORKERS = {"quick": 10_000, "full": 100_000}
-JOB_S = 100  # how long a job runs: with all slots busy, a tenth of the workers ends one each second
+JOB_S = 100  # A job's run time. With all slots busy, a tenth of the workers ends one per second.
 TOGETHER = 500
 BEATING_S, TURNOVER_S = 10.0, 20.0
 LOST = 1_000
@@ -45,7 +45,7 @@ class Costs:
 
 
 async def measure(scale: Scale, folder: Path) -> list[Result]:
-    """In a thread, for the loop of virtual time is another one than that of the rows."""
+    """Run in a thread, because virtual time needs its own event loop."""
     return await asyncio.to_thread(_run, WORKERS[scale.name])
 
 
@@ -83,8 +83,8 @@ async def _measure(workers: int, loop: MeasuringLoop) -> list[Result]:
             turned = await fleet.live(TURNOVER_S, jobs_per_s=running // JOB_S)
             await fleet.settled()
         await _complete(fleet, costs, workers)
-    # Not while sessions are replaced: here they are the same process's, and as the old ones go the
-    # collector does not see how many new ones there are.
+    # Collections are not watched from here on. Sessions are replaced within one process, and
+    # freeing the old ones hides the number of new ones from the collector.
     done = turned["completions"]
     holds = fleet.booked(submitted=running + turned["submissions"], completed=done + workers)
     failover_s = await _fail_over(fleet, costs, loop)
@@ -138,7 +138,7 @@ async def _measure(workers: int, loop: MeasuringLoop) -> list[Result]:
 
 
 async def _fill(fleet: Fleet, costs: Costs, workers: int) -> None:
-    """Every slot gets a job, each worker one at a time."""
+    """Fill every slot with a job, by granting each worker one credit at a time."""
     with costs.of("submit"):
         for _ in range(workers * SLOTS // 1_000):
             await fleet.submit(1_000)
@@ -154,7 +154,7 @@ async def _fill(fleet: Fleet, costs: Costs, workers: int) -> None:
 
 
 async def _complete(fleet: Fleet, costs: Costs, count: int) -> None:
-    """Jobs end while nothing waits to take their places."""
+    """Complete `count` jobs while no pending jobs replace them."""
     held = fleet.ending(count)
     with costs.of("complete"):
         for first in range(0, len(held), TOGETHER):
@@ -164,7 +164,7 @@ async def _complete(fleet: Fleet, costs: Costs, count: int) -> None:
 
 
 async def _fail_over(fleet: Fleet, costs: Costs, loop: MeasuringLoop) -> float:
-    """A new leader begins with workers that have not found it yet. Its longest turn, in s."""
+    """Start a new term before the workers reconnect. Return the longest loop iteration in s."""
     await fleet.resign()
     loop.longest_s = 0.0
     with costs.of("failover"):
@@ -177,7 +177,7 @@ async def _fail_over(fleet: Fleet, costs: Costs, loop: MeasuringLoop) -> float:
 
 
 async def _lose(fleet: Fleet, costs: Costs) -> int:
-    """Some workers fall silent, the others do not. How many are left."""
+    """Let `LOST` workers go silent, and return the number of workers that remain."""
     for _ in range(6):
         for worker in fleet.workers[LOST:]:
             fleet.registry.note_alive(worker.id)
@@ -192,7 +192,7 @@ class _Timed:
 
 
 def _timed(actor: Any, name: str) -> _Timed:
-    """CPU time inside a coroutine method that does not wait while nothing is wrong."""
+    """Measure the CPU time in a coroutine method, which must not normally suspend."""
     timed, method = _Timed(), getattr(actor, name)
 
     async def measured(*arguments: object) -> object:

@@ -1,8 +1,8 @@
-"""P12: what a node answers of millions of finished jobs: statistics, lists, single jobs.
+"""P12: the time of statistics, list and single-job queries over millions of finished jobs.
 
-A history is written without running its jobs, and a node in this process opens it. Each question is
-asked several times. Its CPU time is that of the whole process, which a busy machine does not change
-much; `held` is the longest turn of the event loop.
+A history is written without running its jobs, and a node in this process opens it. Each query is
+repeated several times. Its CPU time is that of the whole process, which a busy machine changes
+little. `held` is the longest stall of the event loop.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def statistics_paths() -> list[str]:
 
 
 def list_paths(jobs: int) -> list[str]:
-    """What the pages of the dashboard ask, and what is rare, missing or long ago."""
+    """Return the dashboard's queries, and queries for rare, missing or old jobs."""
     filters = (
         "", "status=completed", "status=failed", "status=cancelled", "queue=queue-3",
         "name=task-7", "tag=gold", "status=failed&name=task-7", "name=rare", "name=none",
@@ -90,7 +90,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
 
 
 async def _ask(port: int, watch: Watch, path: str) -> Answer:
-    """The median of several."""
+    """Request a path `TIMES` times, and return the median times."""
     walls, cpus, status = [], [], 0
     watch.read()
     for _ in range(TIMES):

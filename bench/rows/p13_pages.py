@@ -1,9 +1,8 @@
-"""P13: what twenty open pages of the dashboard cost a cluster, and one page its browser.
+"""P13: what twenty open dashboard pages cost the cluster, and what one page costs its browser.
 
-One is in a real browser (none if there is no Chromium), the others ask what it asks, as often.
-They are open and closed in turn: while a few jobs come all the time, so that there is always
-something to tell, which shows the CPU time that the nodes spend on them; and at full load (P2),
-where every core is busy and it is missing for jobs.
+One page runs in a real browser if Chromium is installed. The others send the same requests at the
+same rate. Periods with and without pages alternate. A light load, which gives the pages updates,
+shows their CPU cost on the nodes. Full load (P2), with every core busy, shows the lost throughput.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ PAGES, TURNS = 20, 3
 JOBS, EVERY_S = 10, 0.4
 SETTLES_S = 2.0
 TARGET = "<= 3 % less; a page <= 10 % of a core"
-# No name is looked up, and nothing but this machine can be reached.
+# The browser resolves no names and can reach only this machine.
 FLAGS = (
     "--no-sandbox", "--disable-gpu", "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"
 )  # fmt: skip
-# What the first screen asks, and how often.
+# The requests of the dashboard's first screen, and their intervals in seconds.
 POLLS = {
     "/v1/stats/series?span=hour": 10, "/v1/alerts": 10, "/v1/tasks?limit=500": 10,
     "/v1/limits?limit=500": 10, "/v1/jobs/held?limit=20": 5, "/v1/queues?limit=500": 5,
@@ -42,7 +41,7 @@ POLLS = {
 
 
 class Browser:
-    """With one page. `share`: how much of a core it has used since that was opened."""
+    """A browser with one page. `share` is its CPU usage in cores since the page was opened."""
 
     def __init__(self, page: Any, profile: Path) -> None:
         self._page = page
@@ -53,7 +52,7 @@ class Browser:
         await self._page.goto(url)
         if url.startswith("http"):
             await self._page.wait_for_selector(".figures")
-            await asyncio.sleep(SETTLES_S)  # what it takes to open it is not counted
+            await asyncio.sleep(SETTLES_S)  # Exclude the cost of loading the page.
         self._opened = time.perf_counter(), self._cpu_s()
 
     def share(self) -> float:
@@ -61,7 +60,7 @@ class Browser:
         return (self._cpu_s() - cpu_s) / (time.perf_counter() - begun_s)
 
     def _cpu_s(self) -> float:
-        """Of all its processes: they have its folder in their command."""
+        """Return the CPU time of all processes whose command line names the browser's profile."""
         found = 0.0
         for line in Path("/proc").glob("[0-9]*/cmdline"):
             with contextlib.suppress(OSError):
@@ -99,7 +98,7 @@ async def _browser(folder: Path) -> AsyncIterator[Browser | None]:
     if chromium is None:
         yield None
         return
-    from playwright.async_api import async_playwright  # of the group `browser`
+    from playwright.async_api import async_playwright  # Needs the dependency group `browser`.
 
     async with async_playwright() as driver:
         context = await driver.chromium.launch_persistent_context(
@@ -116,7 +115,7 @@ async def _submit(session: aiohttp.ClientSession, url: str) -> None:
 
 
 async def _used(cluster: LocalCluster, seconds: float) -> float:
-    """How much of a core the nodes use."""
+    """Return the nodes' total CPU usage in cores over `seconds`."""
 
     def read() -> tuple[float, float]:
         return time.perf_counter(), sum(usage_of(node.pid).cpu_s for node in cluster.nodes)
@@ -132,7 +131,7 @@ async def _used(cluster: LocalCluster, seconds: float) -> float:
 async def _pages(
     session: aiohttp.ClientSession, url: str, browser: Browser | None
 ) -> AsyncIterator[None]:
-    """All of them are open meanwhile."""
+    """Keep `PAGES` pages open during the block."""
     others = range(PAGES - (browser is not None))
     readers = [asyncio.create_task(_read_as_page(session, url)) for _ in others]
     if browser is not None:

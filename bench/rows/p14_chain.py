@@ -1,9 +1,9 @@
-"""P14: a hop of a chain: from the first line of one step to that of the next, which waits for it.
+"""P14: the latency of one hop in a workflow chain, from the start of a step to that of the next.
 
-Each step is a job that does nothing, so a hop is its report, the log entry that ends it and starts
-the next, and the way to the worker. Chains run one after the other on an idle cluster, and in turn
-with them single jobs, each submitted when the one before has ended: from the request to the first
-line is as long a way, so on a busy machine the two compare.
+Each step is a no-op job, so a hop consists of its report, the log entry that ends it and starts the
+next step, and the delivery to the worker. Chains run sequentially on an idle cluster, alternating
+with sequential single jobs. Submission to start is an equally long path, so the two figures are
+comparable even on a busy machine.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 
 STEPS, WARM_UP_CHAINS = 50, 4
-HOPS_PER_S = 200  # about, for how long it takes
+HOPS_PER_S = 200  # An estimate, used to size the run.
 TARGET = "p50 <= 3 ms"
 CHAIN = [
     {"id": f"s{n}", "name": "stamp", "payload": "", "after": [f"s{n - 1}"] if n else []}
@@ -58,7 +58,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
 
 
 async def _starts(client: Client) -> list[Any]:
-    """When the steps of one chain began; those of one that failed are None, which is an error."""
+    """Run one chain, and return each step's start time. A failed step gives None, an error."""
     run = await client.workflows.submit("chain", CHAIN)
     ended = await client.workflows.get(run.id, wait=60)
     return [step.output for step in ended.steps]

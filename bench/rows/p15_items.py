@@ -1,7 +1,7 @@
-"""P15: memory per item of a workflow that waits for its turn, against a job that waits.
+"""P15: the memory per pending item of a workflow step, compared with a pending job.
 
-In one process, of the replicated state alone: what it holds on to after the log entry that brought
-the jobs, or the list of items, as Python's allocators count it. The payloads are of one size.
+It runs in one process and measures only the replicated state: the memory that Python's allocators
+still hold after the jobs or the list of items were applied. All payloads have the same size.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, SubmitWorkflow
 
-ITEMS = 100_000  # the most that a step may have
-PAYLOAD_BYTES = 40  # and the most that so many can have as the output of another step
+ITEMS = 100_000  # The maximum for one step.
+PAYLOAD_BYTES = 40  # The largest size at which all items fit into one step's output.
 BATCH = 1_000
 JOB = JobSpec("resize")
 STEPS = (
@@ -44,7 +44,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
 
 
 def _bytes_each(bring: Callable[[State, Random], None]) -> tuple[float, float]:
-    """In memory and in a snapshot."""
+    """Return the bytes per item that `bring` adds in memory and in a snapshot."""
     state = State()
     worker = c.RegisterWorker(WorkerSpec("w", 1, ("*",), ("find",)))
     _book(state, c.RaiseLevel(HIGHEST_LEVEL), worker)
@@ -69,7 +69,7 @@ def _return_list(state: State, rng: Random) -> None:
 
 
 def _book(state: State, *commands: c.Command) -> None:
-    """As from a log: what they hold on to is their own."""
+    """Apply commands after encoding and decoding, so the state shares no objects with them."""
     entry = c.encode_batch(c.Batch(1, state.now_ms + 1, [*commands]))
     apply(state, c.decode_batch(entry))
 

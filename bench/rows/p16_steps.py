@@ -1,7 +1,8 @@
-"""P16: a saved step of a function, against a submission: both are on a majority of disks then.
+"""P16: the latency of saving a step of a durable function, compared with a submission.
 
-One function does both in turn, so on a busy machine the two compare. Then a hundred functions save
-steps side by side, and one hears events while it waits at its worker, another after it has left.
+Both wait for a majority of disks. One function alternates them, so they are comparable on a busy
+machine. Then 100 functions save steps concurrently. Finally, event latency is measured for a
+function that waits on its worker, and for one that is suspended while it waits.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from bench.usage import usage_of
 from chaos.live.processes import LocalCluster
 from quorate import Client
 
-TURNS_PER_S = 100  # about, for how long it takes
+TURNS_PER_S = 100  # An estimate, used to size the run.
 SIDE_BY_SIDE, STEPS = 100, 100
 EVENTS = 30
-PAUSE_S = 0.3  # until the function waits again, and has left if it does so at once
+PAUSE_S = 0.3  # Time for the function to wait again, and to leave its worker if it does.
 TARGET = "p50 <= 1.3 x submit, 10,000 steps/s"
 
 
@@ -54,7 +55,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
 
 
 def _cpu_s(cluster: LocalCluster) -> list[float]:
-    """Of each node, and of the worker."""
+    """Return the CPU time of each node, followed by that of the worker."""
     return [usage_of(each.pid).cpu_s for each in [*cluster.nodes, *cluster.workers]]
 
 
@@ -63,9 +64,9 @@ async def _result(client: Client, task: str, payload: Any, **options: Any) -> An
 
 
 async def _heard_s(client: Client, *, leaves: bool) -> float:
-    """From before an event is sent until the function that waits for it goes on."""
+    """Return the median time from sending an event until the waiting function continues."""
     event = f"go:{leaves}"
-    keys = {"customer": "one"} if leaves else {}  # who has any gives them back at once
+    keys = {"customer": "one"} if leaves else {}  # With a key, a waiting function leaves at once.
     hearing = asyncio.create_task(_result(client, "hear", [EVENTS, event], keys=keys))
     for _ in range(EVENTS):
         await asyncio.sleep(PAUSE_S)

@@ -1,6 +1,6 @@
 """P1: durable submissions through HTTP in batches of 1,000, three fsync'd replicas.
 
-The nodes' setting lets the leader begin a snapshot in the middle; a run without one does not hold.
+The leader is configured to take a snapshot during the run. A run without one counts as failed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""P3: one job per POST over 32 connections, against a bare aiohttp echo server, in turn."""
+"""P3: one job per POST over 32 connections, alternating with a bare aiohttp echo server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROUNDS = 3
 
 
 async def _post_all(url: str, body: bytes, count: int, expected: int) -> float:
-    """Requests per second."""
+    """Send `count` requests, and return the requests per second."""
     left = count
     connector = aiohttp.TCPConnector(limit=CONNECTIONS)
     async with aiohttp.ClientSession(connector=connector) as session:

@@ -1,4 +1,4 @@
-"""P3s: single `submit` calls of concurrent tasks, which the SDK joins into batches by itself."""
+"""P3s: single `submit` calls from concurrent tasks, which the SDK batches automatically."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 
 CALLERS = (32, 256)
-JOBS_PER_SINGLE = 5  # for each of the plain HTTP row's, which take so much longer
+JOBS_PER_SINGLE = 5  # This row submits more jobs than P3, which is much slower.
 PAYLOAD = "x" * 98
 
 
 class Run:
-    """So many tasks that each submit one job after the other."""
+    """Concurrent asyncio tasks that each submit one job at a time through one client."""
 
     def __init__(self, url: str) -> None:
         self.client = Client(url)

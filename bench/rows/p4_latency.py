@@ -1,8 +1,8 @@
-"""P4: submit to start at 200 jobs/s: from before the submission to the first line of the task.
+"""P4: the latency from just before a submission to the task's first line, at 200 jobs/s.
 
-Once by plain POSTs to the leader, once (P4S) by the SDK, which is given all nodes, as users have
-it. Beside them, in the same run and at the same pace, the answers of a bare aiohttp server: what
-one hop of the four that a job takes (client, leader, a follower and back, worker) costs here.
+P4 uses plain POSTs to the leader, and P4S uses the SDK with all nodes' addresses, as users do. The
+run also measures a bare aiohttp server at the same rate. That shows the cost of one of the four
+network hops that a job takes (client, leader, a follower and back, worker).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""P5: due to start while many timers are pending, alone and beside other jobs."""
+"""P5: the delay from due time to start with many pending timers, with and without other load."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""P6: the leader is killed with -9; time to the next accepted submission and the next start.
+"""P6: the time from a kill -9 of the leader to the next accepted submission and started job.
 
-Measured on an empty cluster and again with many delayed jobs pending.
+It is measured on an empty cluster, and again with many delayed jobs pending.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from quorate import Client
 
 SETTLE_S = 1.0
 BATCH = 1_000
-ROOM = 100_000  # below what a queue takes by default
+ROOM = 100_000  # Headroom below a queue's default limit of jobs.
 FAR_DELAY = ',"delay_seconds":86400'
 
 
@@ -55,7 +55,7 @@ async def _fill(cluster: LocalCluster, jobs: int) -> None:
 async def _kill_leaders(
     row: str, cluster: LocalCluster, client: Client, kills: int, pending: int, done: int
 ) -> list[Result]:
-    """`done`: jobs that have completed before."""
+    """Kill the leader `kills` times. `done` is the number of jobs that completed earlier."""
     accepted_ms, started_ms = [], []
     for _ in range(kills):
         await asyncio.sleep(SETTLE_S)

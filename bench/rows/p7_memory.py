@@ -1,7 +1,7 @@
-"""P7: memory of a node per pending job with a payload of 100 bytes, as the kernel counts it.
+"""P7: a node's resident memory per pending job with a payload of 100 bytes.
 
-With everything that comes along: ready queues, the end of the log that followers may still need,
-what the allocator keeps for itself.
+This includes all overhead: the ready queues, the tail of the log that followers may still need, and
+memory that the allocator retains.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from bench.harness import QUIET, Result, Scale
 from bench.usage import rss_bytes
 from chaos.live.processes import LocalCluster
 
-SETTLE_S = 2.0  # until a snapshot that was due has been taken
+SETTLE_S = 2.0  # Time to finish a snapshot that is due.
 
 
 async def measure(scale: Scale, folder: Path) -> list[Result]:

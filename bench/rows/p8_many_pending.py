@@ -1,7 +1,7 @@
-"""P8: what an operation costs while millions wait, against ten thousand: CPU time, in one process.
+"""P8: the CPU time per operation with millions of pending jobs, compared with ten thousand.
 
-Two replicas, a small and a large one, take turns, so that a busy machine slows both. Each round
-leaves as many jobs as it found.
+A small and a large replica in one process take turns, so that a busy machine slows both. Each round
+restores the number of pending jobs.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ NEWEST, FAILED = JobFilter(), JobFilter(status="failed")
 
 
 class Replica:
-    """A state and its ready queues; every operation is one log entry, decoded and booked."""
+    """A state and its ready queues. Every operation is one log entry, decoded and applied."""
 
     def __init__(self, pending: int) -> None:
         self.state, self.ready = State(), ReadyQueues()
         self.rng = random.Random(1)
         self.book(RegisterWorker(WorkerSpec("host", 1, ("default",), ("noop",))))
-        # Half of the small one's jobs are never assigned, in the large one as many, spread evenly:
-        # those that are cancelled do not make the assignment's runs shorter.
+        # Both replicas get the same number of jobs that are never assigned, spread evenly. Only
+        # these are cancelled, so cancellations do not fragment the jobs that are assigned.
         self.idle: list[int] = []
         batches, every = pending // BATCH, 2 * pending // SMALL
         for number in range(batches):
@@ -82,14 +82,14 @@ class Replica:
         return ids
 
     def anywhere(self) -> list[int]:
-        """Some of those that only wait; they are cancelled."""
+        """Remove and return random ids of idle jobs, for the caller to cancel."""
         self.rng.shuffle(self.idle)
         chosen = sorted(self.idle[-HANDFUL:])
         del self.idle[-HANDFUL:]
         return chosen
 
     def operations(self) -> Iterator[tuple[str, int, Callable[[], object]]]:
-        """Name, how many at once, and what to time. Later ones use what earlier ones left."""
+        """Yield each operation's name, count and function. They must run in this order."""
         state, ids, chosen = self.state, list[int](), self.anywhere()
         yield "submit", BATCH, lambda: self.submit(BATCH)
         yield "submit one", 1, lambda: self.submit(1)
@@ -102,7 +102,7 @@ class Replica:
         yield "cancel", HANDFUL, lambda: self.book(CancelJobs(chosen))
 
     def drain(self, pending: int) -> None:
-        """Back to `pending` jobs."""
+        """Complete jobs until about `pending` remain."""
         self.submit_idle(HANDFUL)
         while (extra := len(self.state.tables.jobs) - pending) >= HANDFUL:
             for _ in range(extra // HANDFUL):

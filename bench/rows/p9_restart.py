@@ -1,6 +1,6 @@
-"""P9: restart of a node with many pending jobs, from start of the process to ready.
+"""P9: the time from process start to readiness for a node with many pending jobs.
 
-With what the jobs take of memory: in the nodes that took them in, and in the one that read them.
+It also reports the memory per job, on the nodes that received the jobs and on the restarted node.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
 
 
 async def _restart(cluster: LocalCluster, row: str, empty: int, more: int, jobs: int) -> Result:
-    """With `more` jobs than before, which makes `jobs`. `empty`: bytes of a node without any."""
+    """Submit `more` jobs for a total of `jobs`, and restart. `empty` is an empty node's RSS."""
     leader = await cluster.leader()
     body = batch_body(BATCH, "noop")
     async with aiohttp.ClientSession() as session:

@@ -1,7 +1,7 @@
-"""Q3: a language model that takes 60,000 tokens a minute, while the leader is killed twice.
+"""Q3: a rate limit of 60,000 LLM tokens a minute must hold while the leader is killed twice.
 
-The provider is a file in which each call writes down its moment and its tokens, so that a call that
-comes twice counts twice.
+A file stands in for the provider. Each call appends its time and tokens to it, so a repeated call
+counts twice.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from bench.harness import QUIET, Result, Scale
 from chaos.live.processes import LocalCluster
 
 TOKENS, PERIOD_S, BURST = 60_000, 60.0, 4_000
-KILLS_S = (15.0, 20.0)  # after the first call, and after that
-CALLS = 60  # more than two minutes take
+KILLS_S = (15.0, 20.0)  # The pause before each kill, starting at the first call.
+CALLS = 60  # More calls than the limit allows in two minutes.
 
 
 async def measure(scale: Scale, folder: Path) -> list[Result]:
@@ -65,7 +65,7 @@ def _jobs(file: str) -> list[dict[str, object]]:
 
 
 def _within(spent: list[tuple[float, int]], start: float) -> int:
-    """What was spent in the minute that begins then."""
+    """Return the tokens spent in the minute that begins at `start`."""
     return sum(tokens for at, tokens in spent if start <= at < start + PERIOD_S)
 
 

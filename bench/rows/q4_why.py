@@ -1,5 +1,5 @@
-"""Q4: twelve jobs wait, each for another reason, among very many others: does `why` tell, and how
-soon?"""
+"""Q4: the accuracy and latency of `why` for twelve jobs that wait for different reasons, among very
+many other pending jobs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from bench.usage import usage_of
 from chaos.live.processes import LocalCluster, shown_key
 
 LONG_S = 3_600
-ASKED = 100  # times for each job
+ASKED = 100  # Requests per job.
 WORKER = ("--queues", "*", "--resource", "gpu=2")
 BEFORE: tuple[tuple[str, str, object], ...] = (
     ("POST", "/v1/queues/shut/pause", {"note": "why not"}),
@@ -29,13 +29,13 @@ BEFORE: tuple[tuple[str, str, object], ...] = (
 )
 HOLD: Mapping[str, Any] = {"name": "hold", "payload": LONG_S}
 LIMITED = HOLD | {"name": "limited", "queue": "other"}
-RUNNING = (  # takes what others wait for
+RUNNING = (  # These jobs hold the capacity that the others wait for.
     HOLD | {"queue": "narrow"},
     LIMITED,
     HOLD | {"keys": {"customer": "c1"}},
     HOLD | {"resources": {"gpu": 2}},
 )
-WAITING: tuple[tuple[str, Mapping[str, Any]], ...] = (  # the gate that must be named
+WAITING: tuple[tuple[str, Mapping[str, Any]], ...] = (  # With the gate that `why` must name.
     ("queue_paused", HOLD | {"queue": "shut"}),
     ("task_paused", {"name": "paused"}),
     ("no_worker", {"name": "nobody"}),
@@ -46,7 +46,7 @@ WAITING: tuple[tuple[str, Mapping[str, Any]], ...] = (  # the gate that must be 
     ("resources", HOLD | {"resources": {"gpu": 1}}),
     ("no_worker", HOLD | {"resources": {"gpu": 4}}),
     ("scheduled", HOLD | {"delay_seconds": LONG_S}),
-    ("dependencies", HOLD),  # on the first that runs
+    ("dependencies", HOLD),  # It depends on the first job of `RUNNING`.
     ("locks", HOLD | {"locks": ["tape"]}),
 )
 
@@ -75,7 +75,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
                 job = await _ask(session, "POST", "/v1/jobs", {**each, **after})
                 waiting.append((gate, job["id"]))
                 is_told = is_told or "4 gpu" in str((job.get("placement") or {}).get("unmet"))
-            await asyncio.sleep(1)  # so that everybody who may start has done so
+            await asyncio.sleep(1)  # Let every job that can start do so.
             named, took_ms, before = 0, list[float](), usage_of(leader.pid)
             for _ in range(ASKED):
                 for gate, job_id in waiting:

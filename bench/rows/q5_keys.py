@@ -1,6 +1,6 @@
-"""Q5: 100,000 keys with a limit of one, jobs in random order, against the same jobs without keys.
+"""Q5: throughput with 100,000 keys in random order, each with a limit of one, against no keys.
 
-The two take turns. Beside the rate stands the leader's CPU time: a busy machine disturbs it less.
+The two variants alternate. The leader's CPU time is also shown, as a busy machine affects it less.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from bench.turns import middle
 from chaos.live.processes import LocalCluster
 
 CUSTOMERS = 100_000
-# A machine with less than a core for each node has other troubles than a leader that is gone.
+# Long election timeouts, because nodes with less than a core each would trigger false elections.
 PATIENT = ("--election-min-ms", "2000", "--election-max-ms", "4000")
 
 

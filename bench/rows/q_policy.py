@@ -1,6 +1,6 @@
-"""Q: queue policy. How long a quiet customer waits beside a loud one, how evenly two share a queue,
-what is left of the throughput with a limit for each of very many keys, and how often a service that
-is down is called.
+"""Q: queue policies. It measures a quiet customer's wait next to a noisy one, how evenly two
+customers share a queue, the throughput with a limit on each of very many keys, and how often an
+unavailable service is called.
 """
 
 from __future__ import annotations

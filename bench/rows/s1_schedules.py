@@ -1,5 +1,5 @@
-"""S1: many schedules. What one costs to make, how late they launch, steadily and in a burst, how
-long the leader's loop stands still for it, and what a failover costs with all of them.
+"""S1: many schedules. It measures the cost of creating one, the launch delay at a steady rate and
+in a burst, the stalls of the leader's loop, and the duration of a failover.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from chaos.live.processes import LocalCluster
 
 CONNECTIONS = 32
 STEADY_S = 10.0
-LEAD_S = 5.0  # from the last schedule made to the moment of the burst
+LEAD_S = 5.0  # From the creation of the last schedule to the burst.
 SAMPLES = 500
 PROBE_S = 0.002
 TARGET_LAG = "p99 <= 100 ms"
@@ -59,7 +59,7 @@ Row = tuple[str, str, dict[str, str], str, bool]
 
 
 async def _all(create: Create, bodies: Sequence[dict[str, object]]) -> list[float]:
-    """When each was made, in seconds."""
+    """Create the schedules concurrently, and return the time at which each was created."""
     waiting, times = list(reversed(bodies)), list[float]()
 
     async def work() -> None:
@@ -72,7 +72,7 @@ async def _all(create: Create, bodies: Sequence[dict[str, object]]) -> list[floa
 
 
 async def _creation(create: Create, count: int) -> tuple[dict[str, str], float]:
-    """Expressions of a month that is far away, thousands of different ones; seconds for one."""
+    """Create idle cron schedules for a distant month. Return figures, and the seconds for each."""
     month = (datetime.now(UTC).month + 5) % 12 + 1
     bodies: list[dict[str, object]] = [
         {"id": f"idle{n}", "schedule": f"{n % 60} {n // 60 % 24} {n // 1440 % 28 + 1} {month} *"}
@@ -90,7 +90,7 @@ async def _creation(create: Create, count: int) -> tuple[dict[str, str], float]:
 async def _steady(
     cluster: LocalCluster, session: aiohttp.ClientSession, create: Create, rate: int
 ) -> list[Row]:
-    """So many schedules of one second each, evenly over the second."""
+    """Measure `rate` schedules that each fire once a second, spread evenly over the second."""
     anchor = time.time()
     ids = [f"steady{n}" for n in range(rate)]
     await _all(
@@ -109,7 +109,7 @@ async def _steady(
 
 
 async def _burst(cluster: LocalCluster, create: Create, count: int, each_s: float) -> list[Row]:
-    """`each_s`: what making one took, so that all are there when their moment comes."""
+    """Measure `count` schedules that fire at once. `each_s` is the time to create one."""
     at = time.time() + LEAD_S + 2 * count * each_s
     ids = [f"burst{n}" for n in range(count)]
     await _all(create, [{"id": each, "at": [_iso(at)]} for each in ids])
@@ -130,7 +130,7 @@ def _rows(rate: str, lags: list[float], stalls: list[float], holds: bool) -> lis
 
 
 async def _lags(cluster: LocalCluster, ids: Sequence[str], runs: int) -> list[float]:
-    """From nominal time to the job's existence, in ms, of the last runs of each."""
+    """Return the ms from nominal time to job creation for the last `runs` runs of each."""
     lags = []
     for each in ids[: SAMPLES * 2]:
         page: Any = await cluster.get(f"/v1/schedules/{each}/runs?limit={runs}")
@@ -140,7 +140,7 @@ async def _lags(cluster: LocalCluster, ids: Sequence[str], runs: int) -> list[fl
 
 
 async def _failover(cluster: LocalCluster, scale: Scale) -> dict[str, str]:
-    """From the death of the leader to a leader that answers for all schedules."""
+    """Measure the time from killing the leader until there is a new leader."""
     taken = []
     for _ in range(scale.kills):
         leader = await cluster.leader()
@@ -155,7 +155,7 @@ async def _failover(cluster: LocalCluster, scale: Scale) -> dict[str, str]:
 
 @asynccontextmanager
 async def _probed(cluster: LocalCluster) -> AsyncIterator[list[float]]:
-    """How long the leader takes to say that it lives: a loop that stands still says nothing."""
+    """Collect the leader's /livez response times during the block, which reveal loop stalls."""
     url = (await cluster.leader()).url
     took: list[float] = []
 

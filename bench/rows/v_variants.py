@@ -1,8 +1,8 @@
-"""V: the way of a job end to end, one thing varied at a time: replicas, batch, payload, fsync.
+"""V: end-to-end throughput with one thing varied at a time: replicas, batch, payload, fsync.
 
-The variants take turns, and of each the run with the median rate is shown. The first row is what
-the others are compared with; the one below it says what each thread of it used. The probe of /livez
-runs beside all of them, so their rates are a little below P2's.
+The variants take turns, and each shows its run with the median rate. The first row is the baseline,
+and the second gives the baseline's CPU time by thread. The /livez probe runs alongside all of them,
+so their rates are a little below P2's.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from bench.turns import middle
 from chaos.live.processes import LocalCluster
 
 LARGE_BYTES = 4_096
-CONNECTIONS = {1: 32, 10: 16, 100: 8}  # more requests at a time where each carries less
-SHARE = {1: 20, 10: 6, 100: 3}  # of the jobs of a batch of 1,000: so that no row takes longer
+CONNECTIONS = {1: 32, 10: 16, 100: 8}  # By batch size. Smaller batches use more connections.
+SHARE = {1: 20, 10: 6, 100: 3}  # By batch size, a divisor of the job count, to keep runs short.
 TARGET = "compare"
 
 
@@ -50,7 +50,7 @@ VARIANTS = (
     Variant("batches of 1", batch=1),
     Variant("payloads of 4 KiB", payload_bytes=LARGE_BYTES),
     Variant("payloads that hardly compress", is_varied=True),
-    # Only here: with this flag a loss of power loses jobs that were acknowledged.
+    # Used only here: with this flag, a power loss loses acknowledged jobs.
     Variant("fsync off (NOT durable)", flags=("--no-fsync",)),
 )
 
@@ -64,7 +64,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
             print(f"  {variant.what} ...", file=sys.stderr, flush=True)
             try:
                 flows[variant].append(await _flow(variant, scale, folder / f"{turn}-{number}"))
-            except TimeoutError as error:  # the other variants are measured all the same
+            except TimeoutError as error:  # Continue with the other variants.
                 failed[variant] = str(error)
     results = []
     for variant in VARIANTS:

@@ -1,1 +1,1 @@
-"""Is the forecast right? A day is lived through and compared with what was said of it."""
+"""Checks the accuracy of forecasts by simulating days and comparing them with the forecast."""

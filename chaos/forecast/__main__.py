@@ -1,8 +1,7 @@
-"""Lives through three days, asks for forecasts on the last one, and compares: `python -m
-chaos.forecast`. Then some of the workers go, which the second forecast was told by `--workers`.
-
-Fails if something ends at a time that is wrong by more than a tenth of what there was to wait, and
-by more than five minutes.
+"""Simulates three days, requests forecasts on the last, and compares them with what happens:
+`python -m chaos.forecast`. Some workers leave at the second forecast, which is told so as with
+`--workers`. Fails if a predicted end is off by more than both a tenth of the actual wait and five
+minutes.
 """
 
 from __future__ import annotations
@@ -33,13 +32,13 @@ DAYS = {"office": Day, "shop": Shop, "studio": Studio, "bank": Bank, "lab": Lab}
 TODAY_S = 2 * DAY_S
 WRONG_MAX, WRONG_S = 0.1, 300
 LOOK_S = 30
-SOON_S = 900  # what ends so soon needs no forecast
+SOON_S = 900  # Predicted ends that are this close are not checked.
 
-Ends = dict[str, float]  # seconds since the beginning
+Ends = dict[str, float]  # End times by name, in seconds since the simulation started.
 
 
 def expected(told: ForecastResult) -> Ends:
-    """What will be over, and when."""
+    """Return the predicted end time of each queue's backlog, workflow and scheduled run."""
     found = {
         f"queue {each.queue}": each.empty_ms
         for each in told.queues
@@ -52,10 +51,10 @@ def expected(told: ForecastResult) -> Ends:
 
 
 async def watch(day: Day, wanted: Ends, until_s: float) -> Ends:
-    """When all of that was really over."""
+    """Return the actual end times of the items in `wanted` that end before `until_s`."""
     found: Ends = {}
     tables = day.node.raft.state.tables
-    # Of a schedule the run that is under way, or else the next one.
+    # For a schedule, watch its current run, or its next run if none is in progress.
     running = {
         name: row.last_job_id if row.last_job_id in tables.jobs else 0
         for name, row in tables.schedules.items()
@@ -97,12 +96,13 @@ async def compare(cluster: Cluster[SnapshotStorage], kind: type[Day], seed: int)
         print(f"{hour}:00, {workers} workers, made in {took_s:.2f} s", flush=True)
         for worker in day.workers[workers:]:
             await day.node.process.spawn(worker.leave())
-        # What ends after workers have gone was not asked of the first one: it was not told of that.
+        # Check a forecast only until the next one, because it does not know that workers will
+        # leave.
         until_h = 24 if day.asked[place] == day.asked[-1] else day.asked[place + 1][0]
         until_s = TODAY_S + until_h * HOUR_S - LOOK_S
         from_s = day.loop.time()
         said = {n: at_s for n, at_s in expected(told).items() if at_s - from_s > SOON_S}
-        # Nobody sees how wrong it is if it may be right and still end after that.
+        # Skip predictions whose tolerance reaches past the end of the observation.
         reach_s = (until_s - from_s) / (1 + WRONG_MAX)
         said = {name: at_s for name, at_s in said.items() if at_s - from_s < reach_s}
         latest = {
@@ -112,14 +112,14 @@ async def compare(cluster: Cluster[SnapshotStorage], kind: type[Day], seed: int)
         }
         is_right &= judge(said, await watch(day, said, until_s), from_s, latest)
     if users.done():
-        await users  # says what went wrong
+        await users  # Raises the task's exception.
     users.cancel()
     day.close()
     return is_right
 
 
 def judge(said: Ends, real: Ends, from_s: float, latest: Ends) -> bool:
-    """`latest`: by when it has ended in nine of ten cases, where that was said."""
+    """Print and check the errors. `latest` has the 90th percentile ends, where predicted."""
     is_right = bool(said)
     for name, at_s in sorted(said.items()):
         if name not in real:

@@ -1,5 +1,5 @@
-"""A day of a bank: two reports whose steps go side by side and join, with run times that differ a
-hundredfold, beside payments that go first."""
+"""A bank's workload: two reports with parallel steps that join and whose run times differ a
+hundredfold, and payments with a higher priority."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Bank(Day):
     asked: ClassVar = ((9, 4), (14, 3))
 
     async def settle(self) -> None:
-        """Nothing is limited."""
+        """The bank has no limits or schedules."""
 
     async def minute(self, hour: int, minute: int) -> None:
         await self.submit(JobSpec("pay", "payments", 1), self.about(12 if 8 <= hour < 18 else 1))

@@ -1,5 +1,5 @@
-"""Days of a cluster in virtual time, without any fault: the shipped leader and its history, workers
-that take as long as they say, and users with habits."""
+"""Simulates days of a cluster in virtual time and without faults. The leader and its history are
+the real code; the workers and the users' daily workload are simulated."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ MIDNIGHT_MS = 20_255 * DAY_S * 1_000
 WRITE_ROWS = 2_000
 WORKER_TTL_MS = 10 * DAY_S * 1_000  # The workers never fail, and send no heartbeats.
 
-# Seconds of the median run, and how much others differ from it.
+# For each task: the median run time in seconds, and the sigma of its log-normal distribution.
 TASKS = {
     "send": (6.0, 0.8), "call": (20.0, 0.5), "render": (150.0, 0.6), "extract": (600.0, 0.1),
     "transform": (200.0, 0.5), "load": (900.0, 0.1), "report": (240.0, 0.2),
     "night": (5_400.0, 0.05),
 }  # fmt: skip
-MAILS = (1, 1, 1, 1, 1, 2, 4, 8, 12, 12, 10, 8, 8, 10, 12, 12, 10, 8, 6, 4, 3, 2, 1, 1)  # a minute
+MAILS = (1, 1, 1, 1, 1, 2, 4, 8, 12, 12, 10, 8, 8, 10, 12, 12, 10, 8, 6, 4, 3, 2, 1, 1)  # per min
 
 
 class Worker:
-    """The node's end and the process behind it in one."""
+    """A simulated worker that also acts as the node's end of its connection."""
 
     def __init__(self, day: Day, slots: int) -> None:
         self._day, self._slots = day, slots
@@ -59,7 +59,7 @@ class Worker:
         await self._day.node.registry.leave(self.id)
 
     async def go_home(self) -> None:
-        """It ends what it has begun."""
+        """Drain the worker, so that it finishes its running jobs and takes no new ones."""
         await self._day.node.registry.drain(self.id)
 
     def send_jobs(self, jobs: Assigned) -> None:
@@ -82,15 +82,15 @@ class Worker:
         registry.grant(self.id, 1)
 
     def __getattr__(self, name: str) -> Callable[..., None]:
-        return lambda *_: None  # nothing else that a node sends matters here
+        return lambda *_: None  # Ignore all other messages from the node.
 
 
 class Day:
-    """One simulated node, and the users of an office. `asked`: at which hours of
-    the last day a forecast is made, and how many workers stay from then on."""
+    """One simulated node with an office's workload. `asked` lists the hours of the last day at
+    which a forecast is made, each with the number of workers that remain from then on."""
 
     tasks: ClassVar[Mapping[str, tuple[float, float]]] = TASKS
-    fails: ClassVar[Mapping[str, float]] = {}  # how often, by task
+    fails: ClassVar[Mapping[str, float]] = {}  # Failure probability by task.
     asked: ClassVar[tuple[tuple[int, int], ...]] = ((9, 10), (12, 6))
 
     def __init__(self, cluster: Cluster[SnapshotStorage], seed: int) -> None:
@@ -106,7 +106,7 @@ class Day:
         self._store = Store(folder / "history.sqlite")
         self._upkeep = Maintenance(folder / "history.sqlite", self._store, 0, self.node.wall)
         self.workers: list[Worker] = []
-        self.crew: list[Worker] = []  # who come and go
+        self.crew: list[Worker] = []  # Workers that run for only a part of the day.
 
     def fail(self, text: str) -> None:
         raise AssertionError(text)
@@ -125,7 +125,7 @@ class Day:
         crews.on_committed()
 
     def past(self) -> HistoryInput:
-        """What the history would tell a forecast now."""
+        """Flush the history and return the forecast input that it provides now."""
         self._write(self.node.raft.applied_index)
         while self._upkeep.step():
             pass
@@ -137,7 +137,7 @@ class Day:
         self._upkeep.close()
         self._store.close()
 
-    # -- who does what ---------------------------------------------------------------------------
+    # -- workload ---------------------------------------------------------------------------------
 
     async def begin(self, workers: int) -> None:
         self.node.boot()
@@ -152,7 +152,7 @@ class Day:
         await self.settle()
 
     async def settle(self) -> None:
-        """What stands before the first job comes."""
+        """Create the limits and schedules before the first job is submitted."""
         await self.say(SetLimit("queue", "api", concurrency=3))
         for name, spec, every_s, first_s in (
             ("hourly", JobSpec("report", "reports"), HOUR_S, HOUR_S),
@@ -175,7 +175,7 @@ class Day:
             await asyncio.sleep(MINUTE_S - self.loop.time() % MINUTE_S)
 
     async def minute(self, hour: int, minute: int) -> None:
-        """What users do in it."""
+        """Submit the users' jobs for this minute of the day."""
         await self.submit(JobSpec("send", "mail"), self.about(MAILS[hour]))
         if not minute and hour in (7, 11):
             await self.submit(JobSpec("call", "api"), 1_700)
@@ -185,12 +185,12 @@ class Day:
             await self.say(workflow("import", 400))
 
     def about(self, jobs: int) -> int:
-        """So many, more or less."""
+        """Return a random count whose mean is `jobs`."""
         return sum(self.rng.random() < 0.5 for _ in range(2 * jobs))
 
 
 def workflow(name: str, items_count: int) -> SubmitWorkflow:
-    """Three steps, of which the middle one has a job for each item."""
+    """Return a workflow of three steps, whose middle step has one job per item."""
     items = msgspec.json.encode(list(range(items_count)))
     one = (b"1",)
     return SubmitWorkflow(name, (

@@ -1,5 +1,5 @@
-"""A day of a laboratory: one chain of steps, each with many jobs, on instruments of which there are
-six, and enough workers for all else."""
+"""A laboratory's workload: a chain of steps with many jobs each. The first step is limited to six
+instruments, and there are enough workers for the rest."""
 
 from __future__ import annotations
 

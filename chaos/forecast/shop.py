@@ -1,5 +1,5 @@
-"""A day of another kind: many short jobs, failures that are tried again, tenants that share the
-workers, a partner who takes so many calls a minute, and a nightly run after most workers went home.
+"""A shop's workload: many short jobs, retried failures, tenants that share the workers, a
+rate-limited partner, and a nightly workflow that runs after most workers have left.
 """
 
 from __future__ import annotations

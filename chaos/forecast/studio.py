@@ -1,5 +1,5 @@
-"""A day of a studio: most workers are there from seven to seven only, partners take so many calls
-each at a time, and each of them sends more while others wait."""
+"""A studio's workload: most workers run only from 07:00 to 19:00, each partner has a concurrency
+limit, and more jobs arrive for partners while earlier ones still wait."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Studio(Day):
         "transform": (300.0, 0.5), "load": (600.0, 0.1),
     }  # fmt: skip
     fails: ClassVar = {"convert": 0.1}
-    asked: ClassVar = ((16, 3),)  # as many as are always there
+    asked: ClassVar = ((16, 3),)  # Three workers run all day.
 
     async def settle(self) -> None:
         await self.say(SetLimit("key", "partner", concurrency=2))
@@ -45,7 +45,7 @@ class Studio(Day):
             await self.say(workflow("release", 120))
 
     async def call_partners(self, calls: tuple[int, ...]) -> None:
-        """Jobs of each partner, who wait for their own places only."""
+        """Submit `calls[i]` jobs for partner i, with the partner as their limit key."""
         whose = [name for name, count in zip(PARTNERS, calls, strict=True) for _ in range(count)]
         jobs = SubmitJobs([JobGroup(JobSpec("fetch", "partners", 3), [b"1"] * len(whose))])
         await self.node.proposer.propose_all([jobs, KeyColumns(("partner",), [whose])])

@@ -1,5 +1,5 @@
 """Deterministic simulation: real nodes in virtual time.
 
-One seed is one history, byte for byte. What is simulated and what is real, and how a failing seed
-is replayed, is told in docs/understand/testing.md.
+A seed always produces the same run, byte for byte. docs/understand/testing.md explains what is
+simulated and what is real, and how to replay a failing seed.
 """

@@ -1,7 +1,7 @@
-"""`python -m chaos.sim --seeds 200`: which histories go wrong, in both worlds, and how to replay.
+"""`python -m chaos.sim --seeds 200` runs the worlds `raft` and `jobs`, and lists failing seeds.
 
-`python -m chaos.sim --world raft --seed 7` tells one history; `mutations` switches each guard of
-consensus off in turn and says within how many seeds that is noticed.
+`python -m chaos.sim --world raft --seed 7` prints every event of one run. `mutations` disables each
+consensus guard in turn and reports how many seeds it takes to detect that.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from chaos.sim.schedules import few, many
 from chaos.sim.splits.world import run_seed as run_splits
 from chaos.sim.world import run_seed as run_jobs
 
-WORLDS = {  # what each asks
+WORLDS = {  # What each world checks.
     "raft": "consensus with its journal, snapshots, reads and members, on disks and networks that"
     " fail: is anything acknowledged lost, or different between nodes? Does the cluster recover?",
     "regions": "consensus in two regions, with switchovers, failovers and partitions: does only one"
@@ -55,22 +55,22 @@ WORLDS = {  # what each asks
 }
 # The other worlds have `BothWays`, except `raft`, whose feature level is too old for a twin.
 TWIN_PER_NODE = ("regions", "splits", "rollout")
-CHUNK_SEEDS = 8  # a process, before the next ones are dealt out
-TIMES_FACTOR = 60  # the schedules of `times` are those of people: hours, where jobs have minutes
+CHUNK_SEEDS = 8  # Seeds per process in each round.
+TIMES_FACTOR = 60  # The schedules of `times` are realistic, so it runs for hours, not minutes.
 
 
 @dataclass(frozen=True)
 class Told:
-    """One history of either world, as much of it as is printed."""
+    """The printable results of one run of any world."""
 
     world: str
     seed: int
     failures: list[str]
     summary: str
     tail: list[str]
-    launched: int = 0  # occurrences of schedules
-    recorded: int = 0  # and those that did not run
-    moments: Sequence[str] = ()  # of workflows and locks at which leaders died
+    launched: int = 0  # Occurrences of schedules that ran.
+    recorded: int = 0  # Occurrences that were recorded as not run.
+    moments: Sequence[str] = ()  # Stages of workflows and locks at which leaders were killed.
     taken: Counter[str] = field(default_factory=Counter)  # how often each fast path was taken
     fast_paths: str = "on"
     counts: Counter[str] = field(default_factory=Counter)  # Summed over all seeds, and printed.
@@ -230,7 +230,7 @@ def run_world(world: str, options: argparse.Namespace) -> int:
 
 
 def tell_all(world: str, options: argparse.Namespace) -> Iterator[Told]:
-    """In order of seeds; without an end if it is occurrences that are wanted."""
+    """Yield the runs in seed order. With `--occurrences`, the caller decides when to stop."""
     last = None if options.occurrences else options.first + options.seeds
     seeds = count(options.first) if last is None else iter(range(options.first, last))
     if options.jobs <= 1:

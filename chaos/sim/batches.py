@@ -1,6 +1,6 @@
-"""Jobs whose function does the work of many in one call, and what must hold for each of them.
+"""Simulates batch tasks, which handle many jobs in one call, and checks each job's result.
 
-The worker runs the executor of batches as shipped, on virtual time.
+The worker runs the real batch executor in virtual time.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from quorate.wire.frames.from_node import Assignment
 
 QUEUE, ALL, LATEST = "batches", "index_all", "index_latest"
-ATTEMPTS_MAX = 50  # no worker is lost so often
+ATTEMPTS_MAX = 50  # More than a job can use up through lost workers.
 
 
 class BatchWorker(SimWorker):
-    """Takes jobs that are gathered beside those of other workers."""
+    """A worker that runs batch tasks in addition to the ordinary tasks."""
 
     def __init__(self, world: World, name: str, spec: WorkerSpec) -> None:
         assert world.batches is not None
@@ -45,7 +45,7 @@ class BatchWorker(SimWorker):
         self._lent_slots = 0
         self._executors = self._make_executors()
         self._tasks: dict[Key, asyncio.Task[None]] = {}
-        self._ends: dict[Key, str] = {}  # what is said of those that were told to stop
+        self._ends: dict[Key, str] = {}  # The report to send for each stopped attempt.
         spec = replace(spec, queues=(*spec.queues, QUEUE), tasks=(*spec.tasks, *self._executors))
         super().__init__(world, name, spec)
 
@@ -80,7 +80,7 @@ class BatchWorker(SimWorker):
 
     @property
     def is_full(self) -> bool:
-        """A call takes a slot that the leader may have given away in the same moment."""
+        """Never full: a call takes a slot that the leader may have just given to another job."""
         return False
 
     # -- working ---------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ class BatchWorker(SimWorker):
         self._freed()
 
     def _compare(self, job: Assignment, result: Any) -> None:
-        """Each has its own result, or that of a later one which stood for it."""
+        """Check that a job got its own result or, when coalesced, a result for the same key."""
         own = job.payload.decode().strip('"')
         if job.name == ALL and result != own:
             self.world.fail(f"job {job.job_id} asked for {own} and got {result}")
@@ -165,7 +165,7 @@ def _owner(item: str) -> str:
 
 
 class BatchClient(SimClient):
-    """Submits what is gathered."""
+    """A client that submits jobs of batch tasks."""
 
     async def _work(self) -> None:
         while not self.stopped:
@@ -178,12 +178,12 @@ class BatchClient(SimClient):
 
 
 class Batches(Checker):
-    """Every job completes with its own result, or that of a later one where these are merged; and a
-    function is given it again only after an attempt that was lost or handed back."""
+    """Checks that every job completes with its own result, or with a later job's if coalesced, and
+    that a job is processed again only after an attempt was lost or released."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self.done = Counter[str]()  # by calls that returned
+        self.done = Counter[str]()  # How many completed calls included each item.
         self.told: dict[int, str] = {}  # the newest result of each job
         self._items: dict[str, dict[int, str]] = {ALL: {}, LATEST: {}}
 

@@ -1,7 +1,7 @@
-"""What must be true, one class for each; each sees every log entry once, in order.
+"""The checkers of the job simulation, one class for each property.
 
-A checker keeps a model of its own, far simpler than the machine, and is told of each entry's
-effects by whichever node applies that entry first.
+A checker keeps its own model, which is far simpler than the state machine. It receives the effects
+of every log entry once and in order, from whichever node applies that entry first.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 INVARIANTS_EVERY = 200  # log entries
 LATE_MS = 2_000
 DISAGREEMENT_S = 4.0
-READY_MS = 300  # a timer is due; an entry that says so comes not much later
+READY_MS = 300  # The entry that makes a job ready follows its due time within this delay.
 
 
 class Checker:
-    """Hears of each entry when the first node applies it, and of the end of the history."""
+    """The base class. It is called when an entry is first applied, and at the end of the run."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -53,7 +53,7 @@ class Submissions(Checker):
         self._seen: dict[int, None] = {}
 
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
-        # In the order of a life: a job that is revived in the entry of its death is seen below.
+        # Handle ready jobs first. A job that fails and is retried in one entry is handled below.
         for job in ready_rows(effects):
             self._see(job)
             if not lifecycle.is_finished(job.state):
@@ -66,8 +66,8 @@ class Submissions(Checker):
                 self._ended[job.id] = lifecycle.STATUS[job.state]
 
     def _require_mortal(self, job: Job, ended: str) -> None:
-        """Only a failed job can live, and end, again: a client may have revived it. Or one whose
-        cancellation was taken back."""
+        """Fail unless the job may run and end again. That is allowed only for a failed job, which a
+        client may retry, and for a job whose cancellation was undone."""
         is_undone = ended == "cancelled" and job.id in self._world.undone
         if ended not in ("", "failed") and not is_undone:
             self._world.fail(f"job {job.id} lives or ends again after it was {ended}")
@@ -92,8 +92,8 @@ class Submissions(Checker):
 
 
 class Attempts(Checker):
-    """One live attempt of a job at a time, numbered one by one; only its holder's own result ends
-    it as completed."""
+    """Checks that a job's attempts are numbered consecutively, and that only the result of its
+    newest attempt completes it."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -118,7 +118,7 @@ class Attempts(Checker):
 
 
 class Cancellations(Checker):
-    """What was acknowledged as cancelled never ends in another way."""
+    """Checks that a job whose cancellation was acknowledged never ends in another state."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -142,7 +142,7 @@ class Cancellations(Checker):
 
 
 class NotEarly(Checker):
-    """Nothing starts before its time; replicated time never goes back unless it is set back."""
+    """Checks that no job starts early, and that replicated time decreases only when set back."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -161,14 +161,14 @@ class NotEarly(Checker):
 
 
 class SameDigests(Checker):
-    """Every node that has applied the same entries is in the same state, whatever its history."""
+    """Checks that nodes that have applied the same entries have the same state."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._digests: dict[int, int] = {}
 
     def applied(self, node: SimNode, index: int) -> None:
-        """Told of every node's every entry, not only of the first's."""
+        """Called for every entry on every node, unlike `on_entry`."""
         digest = node.raft.state.digest
         if self._digests.setdefault(index, digest) != digest:
             self._world.fail(f"{node.name} differs from others at log index {index}")
@@ -194,7 +194,7 @@ def summary(state: State) -> tuple[object, ...]:
 
 
 class Invariants(Checker):
-    """The machine does not contradict itself."""
+    """Checks the state machine's internal invariants at intervals and at the end."""
 
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
         if index % INVARIANTS_EVERY == 0:
@@ -212,9 +212,8 @@ class Invariants(Checker):
 
 
 class Liveness(Checker):
-    """After the faults everything ends, every slot is free and granted, and nothing is left over.
-
-    `unsettled` says what is still to come; at the end it must be nothing."""
+    """Checks that after the faults all jobs end, all slots are free and granted as credit, and no
+    stale workers remain. `unsettled` lists what is outstanding, and must be empty at the end."""
 
     def at_end(self) -> None:
         for problem in self.unsettled():
@@ -264,9 +263,10 @@ class Liveness(Checker):
 
 
 class Agreement(Checker):
-    """Leader and worker agree about what runs: what differs for long is lost or haunted.
+    """Checks that the leader and each worker agree on which attempts are running.
 
-    `look` is called every second; only differences that last are wrong, as frames take time."""
+    `look` is called every second. Only lasting differences fail, because frames take time.
+    """
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -298,14 +298,14 @@ class Agreement(Checker):
         lost = [
             k for k in assigned.items() if k not in worker.running and k not in worker.results.held
         ]
-        # What it has been told to stop may take long to do so, as in `mutual_exclusion`.
+        # An attempt that was told to stop may take long to do so, as in `mutual_exclusion`.
         running = worker.running.keys() - worker.stopping
         over = [k for k in sorted(running) if assigned.get(k[0]) != k[1]]
         return [(worker.name, *key) for key in lost + over]
 
 
 class Punctual(Checker):
-    """While there is a leader that can commit, no timer is due for long. `look` as `Agreement`."""
+    """Checks each second that no timer stays overdue while a leader can commit."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -318,7 +318,7 @@ class Punctual(Checker):
         due_ms = leader.raft.state.timers.wheel.next_due_ms() if leader is not None else None
         late = leader is not None and due_ms is not None and due_ms < leader.clock.now_ms() - 1_000
         can_commit = leader is not None and world.ledger.is_effective(leader.storage.consensus)
-        moves, self._due_ms = due_ms != self._due_ms, due_ms  # catching up takes its time
+        moves, self._due_ms = due_ms != self._due_ms, due_ms  # Catching up counts as progress.
         if not late or moves or not can_commit or now_s < world.ledger.stalled_until_s + 1.0:
             self._late_since_s = now_s
         elif now_s - self._late_since_s > DISAGREEMENT_S:
@@ -326,15 +326,15 @@ class Punctual(Checker):
 
 
 class Queues(Checker):
-    """What the leader would give out next is every job that nobody has, the longest due first.
-    `look` as `Agreement`.
+    """Checks each second that the leader's ready queues hold all ready jobs, in order of due time.
 
-    What gets ready by one entry stands in the order of its commands. So a job may stand behind one
-    that was due after it if there was no entry in between, as while no node leads."""
+    Jobs that become ready in one entry are queued in the order of its commands. So a job may follow
+    one that was due later if there was no entry in between, for example while no node leads.
+    """
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._moments_ms = [0]  # of the entries
+        self._moments_ms = [0]  # The timestamps of the entries.
 
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
         now_ms = node.raft.state.now_ms
@@ -370,14 +370,14 @@ class Queues(Checker):
 
 
 def _waiting(entries: Iterable[QueueEntry]) -> Iterator[tuple[int, int]]:
-    """Each job that may be given out, and when it was due."""
+    """Yield the id and due time of each ready job."""
     for entry in entries:
         if entry.state == lifecycle.READY:
             yield from ((job_id, entry.run_at_ms) for job_id in entry.ids())
 
 
 class Histories(Checker):
-    """Every node's history has every job that ended, but for what an installed snapshot skipped."""
+    """Checks that each node's history has all finished jobs, except those a snapshot skipped."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)

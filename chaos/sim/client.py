@@ -1,6 +1,6 @@
-"""Simulated users: they submit with request keys, retry what they do not know, cancel and revive.
+"""Simulated clients that submit jobs with idempotency keys, and cancel and retry jobs.
 
-A client remembers only what was acknowledged to it; that is what the checkers hold the cluster to.
+They repeat unanswered requests. The checkers compare the cluster with what it acknowledged to them.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ TIMEOUT_MS = 2_000
 
 
 class Unanswered(Exception):
-    """No answer: nobody knows what became of the request."""
+    """The request got no response, so its outcome is unknown."""
 
 
 class SimClient:
-    """One user at work until told to stop."""
+    """A client that sends random requests until it is stopped."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -59,7 +59,7 @@ class SimClient:
         if not node.alive or not world.reachable(node):
             raise Unanswered
         task = node.process.spawn(work())
-        task.add_done_callback(_look_at)  # also when nobody waits for it any more
+        task.add_done_callback(_look_at)  # Retrieve the exception even if nobody waits.
         crashed, on_kill = world.loop.create_future(), node.process.on_kill
         on_kill[notify := partial(crashed.set_result, None)] = None
         await asyncio.wait([task, crashed], timeout=CALL_TIMEOUT_S, return_when="FIRST_COMPLETED")
@@ -75,7 +75,7 @@ class SimClient:
         return task.result()
 
     async def insist(self, command: Command) -> Result:
-        """Propose until there is an answer. Only right for what may be said twice."""
+        """Propose a command until there is a response. The command must be safe to repeat."""
         while True:
             node = self._leader()
             try:
@@ -84,7 +84,7 @@ class SimClient:
                 await asyncio.sleep(self.world.rng.uniform(0.02, 0.3))
 
     def _leader(self) -> SimNode:
-        """Whom any node names, which may be wrong."""
+        """Return the leader according to a random node, which may be wrong."""
         world = self.world
         asked = world.rng.choice(list(world.nodes.values()))
         leader_id = asked.raft.leader_id if asked.alive else None

@@ -1,9 +1,9 @@
-"""A disk in memory that forgets what was never synced, as badly as POSIX allows.
+"""An in-memory disk that loses unsynced data in every way that POSIX allows.
 
-Every file has two images: what running processes see, and what a power loss is sure to leave. Of
-the writes and name changes in between any subset may survive, a write torn at any byte or sector.
-A failed fsync drops what it should have saved, and the next one still reports success, as Linux
-does. Space, errors and damage are set by whoever runs the world.
+Every file has two images: what running processes see, and what is sure to survive a power loss. Any
+subset of the unsynced writes and name changes may survive, and a write may be torn at any byte or
+sector. As on Linux, a failed fsync drops the data that it should have saved, and the next fsync
+reports success. The caller controls capacity, errors and corruption.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ NO_LIMIT = 1 << 62
 
 
 class PowerCut(BaseException):
-    """The plug was pulled in the middle of an operation; nothing works until `power_loss`."""
+    """The power failed during an operation. All operations fail until `power_loss` is called."""
 
 
 class Fate(Protocol):
-    """Decides what a power loss leaves of what was not synced."""
+    """Decides which unsynced changes survive a power loss."""
 
     def keeps(self) -> bool:
-        """Whether a name change, a new size or a cut reached the disk."""
+        """Whether a name change, an extension or a truncation reached the disk."""
 
     def ranges(self, offset: int, length: int) -> list[tuple[int, int]]:
-        """The parts of a write that did, as (start, end) within it."""
+        """Return the parts of a write that reached the disk, as (start, end) within it."""
 
 
 class Everything:
@@ -54,7 +54,7 @@ class Nothing:
 
 
 class Whims:
-    """Any subset, in any order, torn anywhere."""
+    """Keeps a random subset of the changes, and tears writes at random places."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -76,7 +76,7 @@ class Whims:
 
 @dataclass(eq=False)
 class MemoryFile:
-    """`lost` writes are seen by processes, but no sync will save them any more."""
+    """A file. Processes see `content`, and a sync applies the `pending` changes to `durable`."""
 
     content: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
@@ -110,10 +110,10 @@ class MemoryFile:
 class MemoryFolder:
     names: dict[str, MemoryNode] = field(default_factory=dict)
     durable: dict[str, MemoryNode] = field(default_factory=dict)
-    pending: list[tuple[str, str, MemoryNode]] = field(default_factory=list)  # old, new, what
+    pending: list[tuple[str, str, MemoryNode]] = field(default_factory=list)  # old, new, node
 
     def change(self, old: str, new: str, node: MemoryNode) -> None:
-        """Made (no old name), renamed, or removed (no new name)."""
+        """Record a creation (`old` is empty), a rename, or a removal (`new` is empty)."""
         _rename(self.names, old, new, node)
         self.pending.append((old, new, node))
 
@@ -134,46 +134,46 @@ MemoryNode = MemoryFile | MemoryFolder
 
 
 class MemoryStorage:
-    """A `Storage`. `before(operation, path)` may raise, to inject an error or pull the plug."""
+    """A `Storage`. `before(operation, path)` may raise, to inject an error or a power cut."""
 
     def __init__(self, *, capacity_bytes: int = NO_LIMIT) -> None:
         self.capacity_bytes = capacity_bytes
         self.before: Callable[[str, Path], None] = lambda operation, path: None
-        self.named: Callable[[Path], None] = lambda path: None  # a file got its final name
-        self.operations = 0  # those that change something, so far
+        self.named: Callable[[Path], None] = lambda path: None  # Called after each rename.
+        self.operations = 0  # The number of modifying operations so far.
         self._root = MemoryFolder()
         self._open: dict[int, tuple[MemoryFile, Path]] = {}
         self._locks: dict[int, MemoryFile] = {}
         self._next_descriptor = 1_000_000
         self._is_dead = False
 
-    # Fates ---------------------------------------------------------------------------------
+    # Faults --------------------------------------------------------------------------------
 
     def power_loss(self, fate: Fate) -> None:
-        """Everything un-synced is at the mercy of `fate`; all processes on it are gone."""
+        """Simulate a power loss: all processes die, and `fate` decides on the unsynced changes."""
         self.kill()
         seen: set[int] = set()
         self._lose_power(self._root, fate, seen)
         self._is_dead = False
 
     def kill(self) -> None:
-        """The processes die, the machine runs on: what was written stays, un-synced as it is."""
+        """Simulate the death of all processes. Unsynced writes remain, and stay unsynced."""
         self._open.clear()
         self._locks.clear()
 
     def revive(self) -> None:
-        """Undoes a pulled plug: only the process died, the machine did not."""
+        """Recover from a `PowerCut` as if only the process had died."""
         self._is_dead = False
 
     def flip_bit(self, path: Path, position: int, bit: int) -> None:
-        """Damage at rest, in what is seen and in what is durable."""
+        """Flip a bit in both the visible and the durable image of a file."""
         file = self._file(path)
         for image in (file.content, file.durable):
             if position < len(image):
                 image[position] ^= 1 << bit
 
     def rot(self, path: Path, position: int, bit: int) -> Callable[[], None]:
-        """The same, and what puts the byte back, wherever it is still the damaged one."""
+        """Flip a bit, and return a function that repairs the byte if it is still damaged."""
         file = self._file(path)
         good = file.content[position]
         bad = good ^ 1 << bit
@@ -187,19 +187,19 @@ class MemoryStorage:
         return restore
 
     def overwrite(self, path: Path, content: bytes) -> None:
-        """Damage or repair at rest: the file simply is this, durably."""
+        """Replace a file's content durably, to simulate corruption or repair."""
         folder, name = self._parent(path)
         file = MemoryFile(bytearray(content), bytearray(content))
         folder.names[name] = folder.durable[name] = file
 
     def durable_copy(self) -> MemoryStorage:
-        """Another disk, with what a power loss at this moment would be sure to leave."""
+        """Return a new disk with only the data that is sure to survive a power loss now."""
         copy = MemoryStorage()
         copy._root = _durable_folder(self._root)
         return copy
 
     def files(self) -> list[Path]:
-        """Every file, by name."""
+        """Return the paths of all files, sorted."""
         return sorted(self._walk(Path("/"), self._root))
 
     def unsynced_bytes(self, path: Path) -> int:
@@ -333,7 +333,7 @@ class MemoryStorage:
     def free_bytes(self, folder: Path) -> int:
         return max(0, self._room())
 
-    # Inside --------------------------------------------------------------------------------
+    # Internals -----------------------------------------------------------------------------
 
     def _asked(self, operation: str, path: Path) -> None:
         if self._is_dead:
@@ -395,7 +395,7 @@ class MemoryStorage:
         return found
 
     def _lose_power(self, folder: MemoryFolder, fate: Fate, seen: set[int]) -> None:
-        """A file keeps its fate even if two names lead to it for a moment."""
+        """Apply the power loss recursively, and only once to a file that has two names."""
         folder.lose_power(fate)
         for _, node in sorted(folder.names.items()):
             if id(node) in seen:

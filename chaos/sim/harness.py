@@ -28,8 +28,8 @@ MEMORY_FOLDER = Path("/dev/shm")
 
 
 class Simulation:
-    """Folds every event into a digest: two runs of a seed must agree in it. Whoever finds something
-    wrong calls `fail`, and the run ends."""
+    """The base of all simulated worlds. It hashes every event into a digest, which must be equal
+    for two runs of one seed. A checker that finds a violation calls `fail`, which ends the run."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, echo: bool) -> None:
         self.loop = loop
@@ -53,11 +53,11 @@ class Simulation:
             self._failed.set_result(None)
 
     def has_ordered(self, message: str) -> bool:
-        """Whether the product may log this as an error, as a fault wants it so."""
+        """Whether this error message is expected, because an injected fault causes it."""
         return False
 
     async def end_with(self, run: Coroutine[Any, Any, None]) -> None:
-        """Until the run is over, or fails."""
+        """Wait until `run` finishes or `fail` is called."""
         story = self.loop.create_task(run, name="story")
         await asyncio.wait([story, self._failed], return_when=asyncio.FIRST_COMPLETED)
         if story.done() and not story.cancelled() and story.exception() is not None:
@@ -65,7 +65,7 @@ class Simulation:
 
 
 class _LoudLog(logging.Handler):
-    """Whatever the product logs as an error fails the run: nothing may be swallowed."""
+    """Fails the run when the product logs an unexpected error."""
 
     def __init__(self, world: Simulation) -> None:
         super().__init__()
@@ -87,8 +87,8 @@ def run_simulation(
     close: Callable[[], None],
     loggers: Sequence[str] = ("quorate",),
 ) -> R:
-    """The report of a history, which ends with the first failure: also with an error that one of
-    the `loggers` hears, or that the machine else forgives."""
+    """Run `story` until it ends or first fails, and return `report()`. An error logged to one of
+    `loggers` is a failure, and so is a bug that the state machine would normally tolerate."""
     product, loop = logging.getLogger("quorate"), world.loop
     heard, handler = [logging.getLogger(name) for name in loggers], _LoudLog(world)
     before = Strictness.raise_bugs, product.propagate, product.level
@@ -99,7 +99,7 @@ def run_simulation(
     loop.set_exception_handler(
         lambda _, context: world.fail(f"loop: {context['message']} {context.get('exception')!r}")
     )
-    gc.disable()  # finalizers must not run in the middle of a history
+    gc.disable()  # Finalizers must not run in the middle of a simulation.
     try:
         loop.run_until_complete(world.end_with(story))
     except Exception as error:

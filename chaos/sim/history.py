@@ -1,4 +1,4 @@
-"""A node's history without SQLite: durable a little later than it is told, and lost before that."""
+"""A job history without SQLite. Records become durable after a delay; a crash loses the rest."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ class SimHistory:
             self._timer = self._loop.call_later(SYNC_S, self._sync)
 
     def add_schedule_events(self, index: int, events: Sequence[PastEvent]) -> None:
-        """Nothing that jobs depend on: not kept."""
+        """Discard schedule events, because no job depends on them."""
 
     def skip_to(self, index: int, until_ms: int) -> None:
-        """What a snapshot skipped is known to the node's disk (`gaps`)."""
+        """Does nothing, because the node's storage tracks skipped entries in `gaps`."""
 
     def on_gap(self, listener: Callable[[], None]) -> None:
         """Does nothing, because gaps are not fetched from other nodes."""

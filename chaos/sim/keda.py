@@ -1,5 +1,5 @@
-"""What KEDA and Kubernetes do with `config/kubernetes/keda.yaml`, as their documents say: KEDA
-switches between no pod and one, and the autoscaler sees to all others."""
+"""Simulates KEDA and Kubernetes with `config/kubernetes/keda.yaml`, following their documentation.
+KEDA scales between zero pods and one, and the HorizontalPodAutoscaler does all other scaling."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import yaml
 FILE = Path(__file__).parents[2] / "config" / "kubernetes" / "keda.yaml"
 SYNC_S = 15.0  # --horizontal-pod-autoscaler-sync-period
 TOLERANCE = 0.1  # --horizontal-pod-autoscaler-tolerance
-DEFAULTS: dict[str, dict[str, Any]] = {  # of the field `behavior`
+DEFAULTS: dict[str, dict[str, Any]] = {  # The defaults of the field `behavior`.
     "scaleUp": {
         "stabilizationWindowSeconds": 0,
         "policies": [
@@ -29,7 +29,7 @@ DEFAULTS: dict[str, dict[str, Any]] = {  # of the field `behavior`
     },
 }
 
-Ask = Callable[[], Awaitable[float | None]]  # the value that the trigger finds; None: an error
+Ask = Callable[[], Awaitable[float | None]]  # Returns the trigger's value, or None on error.
 Scale = Callable[[int], None]
 
 
@@ -66,7 +66,7 @@ class Keda:
             await asyncio.sleep(self._polling_s)
 
     def _switch(self, is_active: bool, now_s: float) -> None:
-        """Between none and one."""
+        """Scale from or to zero pods, as KEDA does."""
         if is_active:
             self._active_s = now_s
             if not self.replicas:
@@ -75,7 +75,7 @@ class Keda:
             self._set(0, now_s)
 
     def _fit(self, value: float, now_s: float) -> None:
-        """The type of the metric is AverageValue: so much for each pod."""
+        """Scale as the autoscaler does for an AverageValue metric, whose target is per pod."""
         ratio = value / (self._target * self.replicas)
         wanted = self.replicas if abs(ratio - 1) <= TOLERANCE else math.ceil(value / self._target)
         self._advice.append((now_s, wanted))
@@ -93,7 +93,7 @@ class Keda:
         return choose(wanted for at_s, wanted in self._advice if at_s >= since_s)
 
     def _limit(self, name: str, sign: int, now_s: float) -> int:
-        """Of several policies the one counts that allows the largest change."""
+        """Return the scaling bound of the policy that allows the largest change."""
         limits = [self._allowed(policy, sign, now_s) for policy in self._rules[name]["policies"]]
         return max(limits) if sign > 0 else max(min(limits), 0)
 

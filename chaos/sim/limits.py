@@ -1,8 +1,7 @@
-"""Users whose jobs have keys and want GPUs, an operator who changes limits and opens breakers while
-all fails, and who counts.
+"""Simulates jobs with limit keys and GPUs while an operator changes limits and circuit breakers.
 
-Leaders die between taking a place and giving it back: no limit may be exceeded for that, and no
-place may stay taken.
+Leaders die while jobs hold capacity under a limit. The checker verifies that no limit is exceeded
+as a result, and that all capacity is released in the end.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ WANTS = (None, None, *(Wants((("gpu", amount * AMOUNT_SCALE),)) for amount in (1
 
 
 class KeyedClient(SimClient):
-    """Submits for some customers, or for nobody."""
+    """Submits jobs with a random customer as their limit key, or without a key."""
 
     async def _submit(self) -> None:
         world, rng = self.world, self.world.rng
@@ -74,7 +73,7 @@ async def _submit(node: SimNode, command: SubmitJobs, keyed: KeyJobs) -> Result:
 
 
 class LimitOperator(SimClient):
-    """Sets limits, and others a little later. None is so low that the jobs would never end."""
+    """Keeps changing limits and circuit breakers. No limit is so low that jobs never finish."""
 
     async def _work(self) -> None:
         rng = self.world.rng
@@ -96,7 +95,7 @@ class LimitOperator(SimClient):
 
 
 class LimitsKept(Checker):
-    """Counts who runs, entry by entry, as if nobody else did."""
+    """Checks limits by counting the running jobs after every entry, independently of the node."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -104,7 +103,7 @@ class LimitsKept(Checker):
         self._limits: dict[Subject, Limit] = {}
         self._starts: dict[Subject, list[int]] = {}
         self._setbacks = 0
-        self._open: set[Subject] = set()  # breakers
+        self._open: set[Subject] = set()  # The open circuit breakers.
 
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
         state = node.raft.state
@@ -134,7 +133,7 @@ class LimitsKept(Checker):
                 self._world.fail(f"worker {worker.id} gives {taken} of its GPUs at {index}")
 
     def _look_at_breakers(self, state: State, effects: Effects, index: int) -> None:
-        """One job tries where one was open before and still is."""
+        """Check that an entry starts at most one probe job under a breaker that stays open."""
         still = self._open & state.tables.breakers.open.keys()
         self._open = set(state.tables.breakers.open)
         for breaker in still:
@@ -149,7 +148,7 @@ class LimitsKept(Checker):
     def _count_starts(
         self, state: State, effects: Effects, subject: Subject, limit: Limit, is_new: bool
     ) -> None:
-        """Those that cost more than one start are not counted: see the tests of the machine."""
+        """Check rate limits. Limit keys, whose jobs have costs, are left to the machine's tests."""
         if subject.kind == "key" or not limit.rate.count:
             return
         since_ms = state.now_ms - limit.rate.period_ms

@@ -1,5 +1,6 @@
-"""Does the simulation notice? Each guard of consensus is switched off in turn, and seeds are run
-until one fails. A guard that nobody misses is either covered by another one or not tested at all.
+"""Mutation testing: disables each consensus guard in turn, and runs seeds until one fails.
+
+If no seed fails, the guard is either redundant or not exercised by the simulation.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ from cluster.consensus.pysyncobj_safety_guards import GUARDS
 
 SECONDS = 12.0
 TAILLESS = (("trailing_entries", 0), ("segment_bytes", 1_000), ("snapshot_chunk_bytes", 100))
-BY_ORDER = (*TAILLESS, ("snapshot_journal_bytes", 10**9))  # no snapshot but those of the script
-# Where a guard is needed, if chance alone would seldom get there.
+BY_ORDER = (*TAILLESS, ("snapshot_journal_bytes", 10**9))  # Only scripts take snapshots.
+# For each guard, a setup that exercises it, because random faults alone would rarely do so.
 SHAPES = {
     "a1_chunk_commit": Shape(
         members=3, spares=0, scripts=("deposed_leader",), settings=(("trailing_entries", 5),)
@@ -67,7 +68,7 @@ CHUNK = 4
 
 @dataclass(frozen=True)
 class Caught:
-    """`seeds` were needed; 0 if all were in vain."""
+    """The result for one guard. `seeds` is the number of seeds needed, or 0 if none failed."""
 
     guard: str
     seeds: int
@@ -100,7 +101,7 @@ def hunt(guard: str, first: int, seeds: int, processes: int = 1) -> Caught:
 
 
 def report(guards: list[str], first: int, seeds: int, processes: int) -> int:
-    """Prints a table; fails if a guard was not missed."""
+    """Print a table of results, and return 1 if a disabled guard went undetected."""
     missed = 0
     print("| guard | caught by seed | first complaint |\n|---|---|---|")
     for guard in guards or sorted(GUARDS):

@@ -1,7 +1,7 @@
-"""What really runs at workers, against what the cluster has let go: the state alone cannot tell.
+"""Checks mutual exclusion against what really runs on workers, which the state does not show.
 
-A lock, a place under a limit or a resource belongs to an attempt until its worker has ended it,
-whatever became of the job; and no workflow is undone beside a step that still runs.
+An attempt holds its locks, limit capacity and resources until its worker has ended it, whatever
+happens to the job. A workflow's compensation must not start while one of its steps still runs.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     from chaos.sim.world import World
     from quorate.wire.frames.from_node import Assignment
 
-STOP_S = (0.02, 0.6)  # a job that shall stop takes so long
-LONG_STOP_S = (2.5, 8.0)  # and now and then so long, which its worker says
+STOP_S = (0.02, 0.6)  # How long a job usually takes to stop.
+LONG_STOP_S = (2.5, 8.0)  # An occasional slow stop, which the worker reports.
 TOLD_S = 2.0
-LEAP_S = 1.0  # by which clocks differ before it counts
+LEAP_S = 1.0  # A larger difference between clocks counts as a jump.
 
 
 class SlowWorker(SimWorker):
-    """Its jobs take their time to stop. It ends them at their timeout, and says what goes on."""
+    """A worker whose jobs stop slowly. It enforces timeouts and reports jobs that still run."""
 
     def __init__(self, world: World, name: str, spec: object) -> None:
         self._over: dict[Key, None] = {}
@@ -50,7 +50,7 @@ class SlowWorker(SimWorker):
         self._end(key, "")
 
     def _end(self, key: Key, error_type: str) -> None:
-        """Without an error its end is not told."""
+        """Begin to stop an attempt. Its end is reported only if there is an `error_type`."""
         if key not in self.running or key in self.stopping:
             return
         self.stopping.add(key)
@@ -84,24 +84,24 @@ class SlowWorker(SimWorker):
 
 
 class Held(NamedTuple):
-    """What an attempt got when it was assigned, and how many may have each of it."""
+    """What an attempt acquired when it was assigned (`places`), and the limits (`most`)."""
 
     worker_id: int
     places: Counter[Subject]
     most: dict[Subject, int]
     workflow_id: int
     undoes: bool
-    due_ms: int  # when it has to be over
+    due_ms: int  # When the attempt times out.
 
 
 class MutualExclusion(Checker):
-    """Compares at every start of an attempt."""
+    """Checks the held locks, limits and resources whenever an attempt starts on a worker."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._held: dict[Key, Held] = {}
         self._lost: set[int] = set()
-        self._due_s: dict[Key, float] = {}  # the same by the worker's clock
+        self._due_s: dict[Key, float] = {}  # The timeouts by the worker's clock.
         self._now_ms = 0
 
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
@@ -111,12 +111,12 @@ class MutualExclusion(Checker):
             self._held[job.id, job.attempt] = _held(node.raft.state, job)
 
     def started(self, job: Assignment) -> None:
-        """This attempt begins at a worker."""
+        """Called when an attempt starts on a worker."""
         key = job.job_id, job.attempt
         self._due_s[key] = self._world.loop.time() + job.timeout_ms / 1000
         new = self._held[key]
         if new.worker_id in self._lost:
-            return  # it was stalled, and reads only now what it had got
+            return  # The worker was stalled, and reads an old assignment only now.
         others = [held for other, held in self._others() if other != key]
         taken = sum((held.places for held in others), Counter(new.places))
         for subject in new.places:
@@ -128,8 +128,8 @@ class MutualExclusion(Checker):
             self._world.fail(f"{key} undoes workflow {new.workflow_id}, of which a step runs")
 
     def _others(self) -> Iterator[tuple[Key, Held]]:
-        """Those that run, but for what nobody can know: the cluster has taken the worker for lost,
-        or its clock has leapt, so that their time is up before the worker ends them."""
+        """Yield the running attempts, except those that the cluster cannot account for: it has
+        declared their worker lost, or its clock has jumped past their timeout."""
         now_s = self._world.loop.time()
         for worker in self._world.workers:
             for key in worker.running if worker.alive else ():

@@ -1,4 +1,4 @@
-"""Breaks things at random moments, and mends everything when the time for faults is over."""
+"""Injects faults at random times, and repairs everything when the fault phase ends."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 WRONG_MS_MAX = 5 * HOUR_MS
-AMBUSH_S = 0.02  # a launch takes about so long: tick, decision, proposal, commit, answer
+AMBUSH_S = 0.02  # About the duration of a launch: tick, decision, proposal, commit, response.
 
 
 class Nemesis:
@@ -28,7 +28,7 @@ class Nemesis:
         self.world = world
         self.stopped = False
         self.task = world.loop.create_task(self._rage(), name="nemesis")
-        self.ambush = False  # whoever leads dies when schedules are due
+        self.ambush = False  # Whether to kill the leader when schedules are next due.
         self._faults: list[tuple[int, Callable[[], None]]] = [
             (8, self.kill_leader),
             (6, self.ambush_leader),
@@ -84,7 +84,7 @@ class Nemesis:
             self._kill(leader)
 
     def ambush_leader(self) -> None:
-        """It dies somewhere on the way from a timer to a launch, when the next one is due."""
+        """Kill the leader at a random point between the next due schedule and its launch."""
         self.ambush = True
 
     def schedules_due(self, node: SimNode) -> None:
@@ -97,7 +97,7 @@ class Nemesis:
         self._later(0.0, AMBUSH_S, self.kill_leader)
 
     def power_off(self) -> None:
-        """All nodes stop for a minute, or for hours that pass at once, and start together."""
+        """Stop all nodes, and restart them together after the clock has skipped an outage."""
         for node in self._alive():
             node.crash()
         self._later(1.0, 3.0, self._power_on)
@@ -131,7 +131,7 @@ class Nemesis:
             self._isolate(self.world.rng.choice(followers))
 
     def _isolate(self, node: SimNode) -> None:
-        """Cut off from the other nodes; workers and clients may still reach it."""
+        """Partition a node from the other nodes. Workers and clients may still reach it."""
         if node.id in self.world.ledger.isolated:
             return
         node.storage.isolate(from_clients=self.world.rng.random() < 0.5)
@@ -167,7 +167,7 @@ class Nemesis:
         )
 
     def lose_answers(self) -> None:
-        """Some proposals commit and nobody is told; often disks are slow at the time."""
+        """Let some proposals commit without a response, often while disks are slow."""
         ledger, until_s = self.world.ledger, self.world.loop.time() + 3.0
         ledger.forgetting_until_s = until_s
         ledger.slow_disks_until_s = until_s if self.world.rng.random() < 0.7 else 0.0
@@ -193,7 +193,7 @@ class Nemesis:
                 self.world.restored(node, node.storage.consensus.applied_index)
 
     def jump_clock(self) -> None:
-        """An hour or a moment, forward or back, the leader's or another's; it lasts a while."""
+        """Move the clock of one node, usually the leader, by up to an hour for a while."""
         rng = self.world.rng
         node = self._leader() if rng.random() < 0.7 else rng.choice(self._alive() or [None])
         if node is None:
@@ -238,8 +238,8 @@ class Nemesis:
             worker.hand_back()
 
     def run_ahead(self) -> None:
-        """All clocks are wrong for a while, and followed; then they are right, and time is set
-        back."""
+        """Move all clocks ahead, so that replicated time follows. Later correct the clocks, and set
+        replicated time back."""
         rng = self.world.rng
         self._set_all(rng.choice((2 * MINUTE_MS, HOUR_MS, WRONG_MS_MAX)))
         self._later(0.2, rng.choice((3.0, 30.0)), self._come_back)
@@ -256,7 +256,7 @@ class Nemesis:
             self._set_time_back()
 
     def _set_time_back(self) -> None:
-        """As the leader does by itself; another one goes on if it dies."""
+        """Propose `SetTimeBack` as the leader would, and retry until it has taken effect."""
         leader = self._leader()
         if leader is not None:
             state, now_ms = leader.raft.state, leader.clock.now_ms()
@@ -275,13 +275,13 @@ class Nemesis:
             leader.process.spawn(self.world.quietly(leader.registry.drain(worker.worker_id)))
             self._later(0.1, 3.0, self.world.add_worker)
 
-    # -- the end of it ---------------------------------------------------------------------------
+    # -- recovery --------------------------------------------------------------------------------
 
     def mend(self) -> None:
-        """All faults end; what was broken heals, restarts or is replaced."""
+        """End all faults: heal partitions, restart nodes and align the clocks."""
         self.stopped = True
         world = self.world
-        latest_ms = self._latest_ms()  # who starts below has to read its log first
+        latest_ms = self._latest_ms()  # Read first: restarted nodes must replay their logs.
         world.ledger.clear_faults()
         for node in world.nodes.values():
             self.heal(node)
@@ -289,8 +289,8 @@ class Nemesis:
         self.set_clocks(latest_ms)
 
     def _latest_ms(self) -> int:
-        """Replicated time, or when jobs are tried again: a leader that follows its clock blindly
-        may have said that while it was an hour ahead, and none of its entries tells the hour."""
+        """Return the replicated time, or the latest retry time if that is far later. A leader whose
+        clock was an hour ahead may have scheduled retries without advancing replicated time."""
         now_ms, retries = self.world.latest_now_ms(), [0]
         for node in self.world.nodes.values():
             jobs = node.raft.state.tables.jobs
@@ -299,10 +299,10 @@ class Nemesis:
         return max(retries) if max(retries) > now_ms + MINUTE_MS else now_ms
 
     def set_clocks(self, latest_ms: int) -> None:
-        """An hour that replicated time is ahead would pass; nobody learns anything by waiting."""
+        """Move all clocks to the latest time, so that the run need not wait for it to arrive."""
         world = self.world
         clocks_ms = [node.wall.now_ms() for node in world.nodes.values()]
         ahead_ms = max(latest_ms, *clocks_ms) - world.true_now_ms()
         for node in world.nodes.values():
             node.wall.set_offset(max(ahead_ms, 0))
-            node.clock.accept()  # an operator has looked at it
+            node.clock.accept()  # As an operator would.

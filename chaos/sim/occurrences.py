@@ -1,7 +1,7 @@
-"""What must be true of schedules: each occurrence runs once or is written down once, in order.
+"""Checks that each occurrence of a schedule either runs once or is recorded once as not run.
 
-The model knows only what schedules said, event by event, and at the end compares it with the plan,
-walked from the beginning in one go, as if nothing had ever gone wrong.
+The checker collects the schedules' events and checks their order. At the end it compares them with
+the occurrences that each plan yields when it is evaluated from the start, without faults.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NEVER_RUNS = ("gap", "blackout", "window", "excluded")
 
 @dataclass
 class Stretch:
-    """Occurrences that were written down together."""
+    """Consecutive occurrences that one event recorded as not run."""
 
     first_ms: int
     last_ms: int
@@ -46,7 +46,7 @@ class Stretch:
 
 @dataclass
 class Book:
-    """All that one schedule said. `runs` are the planned ones by nominal time."""
+    """The recorded events of one schedule. `runs` has the planned runs by nominal time."""
 
     entry: Entry
     start_ms: int
@@ -55,17 +55,17 @@ class Book:
     stretches: list[Stretch] = field(default_factory=list)
     newest_ms: dict[str, int] = field(default_factory=dict)
     backfilled: Counter[int] = field(default_factory=Counter)
-    planned: dict[int, None] = field(default_factory=dict)  # jobs alive
-    others: dict[int, None] = field(default_factory=dict)  # alive, launched by hand or to backfill
+    planned: dict[int, None] = field(default_factory=dict)  # Unfinished planned jobs.
+    others: dict[int, None] = field(default_factory=dict)  # Unfinished manual and backfill jobs.
     cursor_ms: int = 0
-    # Named after the moment in which they were skipped: asked for by hand, or launched at once.
+    # Skipped runs whose nominal time is the time of the event: manual or immediate launches.
     by_hand: dict[int, None] = field(default_factory=dict)
-    waiting_by_hand: dict[int, None] = field(default_factory=dict)  # and dropped later, perhaps
-    changed: bool = False  # to another overlap policy: what waited meets what no longer waits
-    is_rewound: bool = False  # time was set back: what was written down may have run since
+    waiting_by_hand: dict[int, None] = field(default_factory=dict)  # These may be dropped later.
+    changed: bool = False  # The overlap policy changed, so buffered runs may start out of order.
+    is_rewound: bool = False  # Time was set back, so recorded omissions may have run since.
 
     def rewind(self, to_ms: int) -> None:
-        """What ran stays; of what comes after this moment everything else is open again."""
+        """Forget the omissions after `to_ms`, which may run again. Keep the recorded runs."""
         self.start_ms = min(self.start_ms, to_ms)  # created while time was wrong
         if to_ms < self.cursor_ms:
             self.cursor_ms, self.is_rewound = to_ms, True
@@ -74,7 +74,7 @@ class Book:
 
 
 class Occurrences(Checker):
-    """One checker for all schedules of the schedules."""
+    """Checks the occurrences of all schedules."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -92,7 +92,7 @@ class Occurrences(Checker):
             self._meet(node)
         if effects.schedule_events:
             self._hear(node, effects)
-        if state.setbacks > self._setbacks:  # the last word of its entry
+        if state.setbacks > self._setbacks:  # A setback takes effect at the end of its entry.
             self._setbacks = state.setbacks
             for row in state.tables.schedules.values():
                 if row.id in self.books:
@@ -105,7 +105,7 @@ class Occurrences(Checker):
                 book.others.pop(finished.job.id, None)
 
     def _meet(self, node: SimNode) -> None:
-        """Schedules that exist since this entry."""
+        """Start tracking the schedules that this entry created."""
         schedules = node.raft.state.tables.schedules
         self._known = len(schedules)
         for entry in self._world.schedules.values():
@@ -139,7 +139,7 @@ class Occurrences(Checker):
             book.others[event.job_id] = None
         elif event.reason == RAN_AHEAD:
             has_run = event.nominal_ms in book.runs or book.backfilled[event.nominal_ms]
-            if not has_run and len(book.runs) < OUTCOMES_MAX:  # of more, not all are remembered
+            if not has_run and len(book.runs) < OUTCOMES_MAX:  # Beyond that, runs are forgotten.
                 self._world.fail(f"{book.entry.id}: {event.nominal_ms} did not run ahead")
             book.cursor_ms = max(book.cursor_ms, event.nominal_ms)
         elif event.kind in OMISSIONS:
@@ -158,7 +158,7 @@ class Occurrences(Checker):
         elif event.kind in ("buffered", "catchup"):
             if event.nominal_ms != event.at_ms:
                 book.cursor_ms = max(book.cursor_ms, event.last_ms)
-            else:  # somebody asked for it by hand, perhaps after the last one of the plan
+            else:  # A manual trigger, possibly after the plan's last occurrence.
                 book.waiting_by_hand[event.nominal_ms] = None
 
     def _note_run(self, book: Book, event: ScheduleEvent, now_ms: int) -> None:
@@ -180,9 +180,9 @@ class Occurrences(Checker):
     def _judge_overlap(
         self, book: Book, events: list[ScheduleEvent], busy: bool, ended: set[int]
     ) -> None:
-        """At the end of an entry: what began and ended within it is forgiven either way."""
+        """Check the overlap policy after an entry. Jobs that ended within it do not count."""
         kinds = [event.kind for event in events]
-        if "changed" in kinds:  # what was launched before followed the rule of before
+        if "changed" in kinds:  # Earlier launches followed the old policy.
             kinds = kinds[len(kinds) - kinds[::-1].index("changed") :]
         launched = any(kind in PLANNED for kind in kinds)
         alive = [job_id for job_id in book.planned if job_id not in ended]
@@ -193,7 +193,7 @@ class Occurrences(Checker):
             self._world.fail(f"{book.entry.id}: skipped for an overlap with nothing")
 
     def totals(self) -> tuple[int, int]:
-        """How many ran and how many were written down."""
+        """Return the number of occurrences that ran, and the number recorded as not run."""
         runs = sum(len(book.runs) for book in self.books.values())
         return runs, sum(each.count for book in self.books.values() for each in book.stretches)
 
@@ -210,7 +210,7 @@ class Occurrences(Checker):
                 self._world.fail(f"{schedule_id}: {len(wrong)} of a backfill are lost or doubled")
 
     def before_deletion(self, leader: SimNode) -> None:
-        """Whatever is due has had its time; backfills that still go on end with their schedule."""
+        """Check that no schedule is overdue, and note the backfills that deletion will abort."""
         state = leader.raft.state
         for row in state.tables.schedules.values():
             if 0 < row.next_fire_ms < state.now_ms - LATE_MS:
@@ -223,7 +223,7 @@ class Occurrences(Checker):
                 self._unfinished.add((schedule_id, number))
 
     def _compare(self, book: Book) -> None:
-        """Everything up to the newest that was told was told, and told right."""
+        """Check that each occurrence up to the newest recorded one was recorded correctly."""
         name, seen, missing = book.entry.id, 0, Counter[str]()
         open_stretches: list[Stretch] = []
         coming = sorted(book.stretches, key=lambda stretch: stretch.first_ms, reverse=True)
@@ -263,5 +263,5 @@ class Occurrences(Checker):
 
 
 def _kind(what: Occurrence | Omitted) -> str:
-    """Why it never runs; empty for what might have."""
+    """Return the reason why the plan omits an occurrence, or "" if the occurrence may run."""
     return what.reason if isinstance(what, Omitted) else ""

@@ -1,4 +1,4 @@
-"""The user who looks after schedules: makes them, pauses, changes, triggers and backfills them, and
+"""A simulated operator that creates, pauses, changes, triggers and backfills schedules, and
 declares holidays at short notice.
 """
 
@@ -34,14 +34,14 @@ if TYPE_CHECKING:
     from chaos.sim.world import World
 
 SPEC = JobSpec("work", "default", 5, 2, RETRY, TIMEOUT_MS)
-BACKFILL_MS = 60_000  # of the past, by one backfill
+BACKFILL_MS = 60_000  # The time range of one backfill.
 
 
 class Operator(SimClient):
-    """Works as long as other users do."""
+    """Creates the schedules, then performs random actions on them until it is stopped."""
 
     def __init__(self, world: World, pace: float) -> None:
-        self._pace = pace  # deeds a second
+        self._pace = pace  # Actions per second.
         self._backfills = 0
         super().__init__(world, "operator")
 
@@ -56,7 +56,7 @@ class Operator(SimClient):
             await self.world.rng.choice(deeds)(entry)
 
     async def _ask(self, work: Callable[[SimNode], Coroutine[Any, Any, Result]]) -> Result | None:
-        """One request to whom it takes for the leader; None without an answer."""
+        """Send one request to the presumed leader. Return None if there is no result."""
         node = self._leader()
         try:
             return await self._call(node, partial(work, node))
@@ -70,14 +70,14 @@ class Operator(SimClient):
                 return result
             await asyncio.sleep(self.world.rng.uniform(0.02, 0.3))
 
-    # -- making them -----------------------------------------------------------------------------
+    # -- creation and deletion -------------------------------------------------------------------
 
     async def _insist_put_all(self) -> None:
         await self.insist(PutCalendar(CALENDAR, [], []))
         for entry in list(self.world.schedules.values()):
             try:
                 result = await self._until_done(partial(_put, entry))
-            except TimingError:  # the leader's clock is far ahead: all its times have passed there
+            except TimingError:  # The leader's clock is so far ahead that the plan has ended.
                 await self.insist(DeleteSchedule(entry.id))
                 del self.world.schedules[entry.id]
                 continue
@@ -90,7 +90,7 @@ class Operator(SimClient):
             if not isinstance(result, Done) and result is not Rejected.UNKNOWN_SCHEDULE:
                 self.world.fail(f"deleting {schedule_id} was answered {result!r}")
 
-    # -- deeds -----------------------------------------------------------------------------------
+    # -- actions ---------------------------------------------------------------------------------
 
     async def _pause(self, entry: Entry) -> None:
         await self.insist(PauseSchedule(entry.id, "for a while"))
@@ -101,7 +101,7 @@ class Operator(SimClient):
             self.world.fail(f"resuming {entry.id} was answered {result!r}")
 
     async def _change(self, entry: Entry) -> None:
-        """Another policy, the same plan: what comes next stays."""
+        """Change the overlap policy, and keep the plan and its next fire time."""
         overlap = self.world.rng.choice(OVERLAPS)
         await self._until_done(partial(_redefine, entry, overlap))
 
@@ -110,7 +110,7 @@ class Operator(SimClient):
         await self._ask(partial(_say, TriggerSchedule(entry.id, overlap=overlap)))
 
     async def _backfill(self, entry: Entry) -> None:
-        """A part of the past that nobody else backfills."""
+        """Backfill a past time range that no other backfill covers."""
         self._backfills += 1
         until_ms = self.world.scene.moment_ms - self._backfills * BACKFILL_MS
         overlap, rate = self.world.rng.choice(OVERLAPS), self.world.rng.choice((0, 0, 600))
@@ -121,21 +121,21 @@ class Operator(SimClient):
             self.world.backfilled(entry.id, result.backfill_id, asked)
 
     async def _declare(self, entry: Entry) -> None:
-        """Today and its neighbours are holidays, or they are not."""
+        """Declare yesterday, today and tomorrow as holidays, or clear the holidays."""
         today = self.world.true_now_ms() // DAY_MS
         days = self.world.rng.choice(([], [today - 1, today, today + 1]))
         await self.insist(PutCalendar(CALENDAR, days, ["feast"] * len(days)))
 
 
 class Reaper(SimClient):
-    """Ends jobs a while after they became ready, in place of workers."""
+    """Stands in for workers by cancelling each job a while after it becomes ready."""
 
     def __init__(self, world: World) -> None:
         self._dying: list[int] = []
         super().__init__(world, "reaper")
 
     def feed(self, effects: Effects) -> None:
-        """Each job once: a killed one does not come back here."""
+        """Schedule the cancellation of each job that became ready."""
         for job in ready_rows(effects):
             life_s = self.world.rng.choice((0.1, 1.0, 30.0, 200.0))
             self.world.cluster.later(life_s, self._doom, job.id)
@@ -169,7 +169,7 @@ async def _put(entry: Entry, node: SimNode) -> Result:
 
 
 def _row(entry: Entry, node: SimNode) -> ScheduleRow:
-    """Raises NotLeader: all schedules exist, but this node is behind."""
+    """Return the schedule's row. If it is missing, the node is behind: raise NotLeader."""
     row = node.raft.state.tables.schedules.get(entry.id)
     if row is None:
         raise NotLeader(None)

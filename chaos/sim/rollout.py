@@ -1,8 +1,8 @@
-"""Two releases in one cluster: nodes are upgraded one by one, some go back, then there is no way
-back any more.
+"""Simulates a rolling upgrade: nodes are upgraded one by one and some are rolled back, until the
+feature level rises and a rollback is no longer possible.
 
-The older release is a replica that cannot read what came after its level. It must never meet such a
-thing: that, and nothing about how it is prevented, is what is judged here.
+The older release is a replica that cannot read commands above its feature level. The simulation
+checks only that it never receives one, regardless of how the cluster prevents that.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from chaos.sim.world import World
 
 NEW = HIGHEST_LEVEL
-DELAY_S = 5.0  # from when all know the level until it is raised
+DELAY_S = 5.0  # From when all nodes support the level until it is raised.
 RAISED_WITHIN_S = 60.0
 UNKNOWN = msgspec.Raw(msgspec.msgpack.encode([0]))  # no release ever had this tag
 
@@ -45,10 +45,10 @@ def command_of(raw: msgspec.Raw) -> type:
 
 
 class OlderState(RaftState):
-    """A replica of the release that `support` names; what came later it cannot read."""
+    """A replica of the release that `support` names. It cannot read newer commands."""
 
     def met(self, what: str) -> None:
-        """It was given this all the same."""
+        """A hook that is called when the replica receives a command that it cannot read."""
 
     def apply(self, entry: bytes, index: int) -> object:
         if self.support.highest < HIGHEST_LEVEL:
@@ -56,7 +56,7 @@ class OlderState(RaftState):
         return super().apply(entry, index)
 
     def _as_read(self, entry: bytes) -> bytes:
-        """What is of a later release stands there as something unknown."""
+        """Replace each command of a later release with an unknown command."""
         batch = _batch.decode(entry)
         commands = batch.commands
         for at, raw in enumerate(commands):
@@ -68,7 +68,7 @@ class OlderState(RaftState):
 
 
 class JudgedState(OlderState):
-    """Tells the rollout what its node meets and proposes."""
+    """Reports its node's proposals and unreadable commands to the `Rollout`."""
 
     def __init__(self, rollout: Rollout, node: SimNode, *arguments: Any) -> None:
         self._rollout = rollout
@@ -87,15 +87,15 @@ class JudgedState(OlderState):
 
 
 class Rollout:
-    """Decides which node runs which release, and judges. Has chance of its own, so that worlds of
-    one release do not change with it."""
+    """Decides which node runs which release, and checks the outcome. It has its own random
+    generator, so that changes here do not affect the other worlds' runs."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = Random(f"rollout {world.seed}")
         self._old = self._rng.randrange(LEVEL_4, NEW)
         self.releases = defaultdict[str, int](lambda: self._old)  # by node id
-        self.level = BASE_LEVEL  # as far as any node knows
+        self.level = BASE_LEVEL  # The highest level that any node has reached.
         self.refusals = 0
         self.changes = 0
         self._wanders = self._rng.random() < 0.7
@@ -107,7 +107,7 @@ class Rollout:
         self.task = self._world.loop.create_task(self._roll(), name="rollout")
 
     async def _roll(self) -> None:
-        """Up, perhaps down again, and in the end up, all of them; then somebody makes a mistake."""
+        """Upgrade and downgrade at random, then upgrade all nodes, then attempt late rollbacks."""
         nodes, rng = list(self._world.nodes.values()), self._rng
         while self._wanders and not self._stopped and rng.random() < 0.75:
             await asyncio.sleep(rng.uniform(0.2, 5.0))
@@ -136,7 +136,7 @@ class Rollout:
         self._world.cluster.later(delay_s, node.boot)
 
     def finish(self) -> None:
-        """Everybody has the new release, before what is down is started."""
+        """Give every node the new release. Call this before the stopped nodes are restarted."""
         self._stopped = True
         self.task.cancel()
         for node in self._world.nodes.values():
@@ -145,7 +145,7 @@ class Rollout:
                 node.crash()
 
     async def raised(self) -> None:
-        """Once all run the new release, the level follows by itself."""
+        """Check that the feature level rises automatically once all nodes run the new release."""
         deadline_s = self._world.loop.time() + RAISED_WITHIN_S
         nodes = self._world.nodes.values()
         while not all(node.alive and node.raft.feature_level == NEW for node in nodes):
@@ -155,7 +155,7 @@ class Rollout:
                 return
             await asyncio.sleep(0.5)
 
-    # -- what is judged --------------------------------------------------------------------------
+    # -- checks ----------------------------------------------------------------------------------
 
     def met(self, node: SimNode, what: str) -> None:
         known = node.raft.support.highest
@@ -173,11 +173,11 @@ class Rollout:
         self.level = max(self.level, level)
 
     def refuses(self, node: SimNode, why: str) -> None:
-        """A node ends itself, or cannot start, and says why. Right if its release is too old."""
+        """Handle a node that exits or cannot start, which is correct only if it is too old."""
         self._world.trace(f"{node.name} refuses: {why}")
         if "feature level" not in why or node.raft.support.highest >= self.level:
             self._world.fail(f"{node.name} ended without need: {why}")
         self.refusals += 1
         node.crash(deferred=True)
-        self.releases[node.id] = NEW  # its operator has read it
+        self.releases[node.id] = NEW  # The operator reads the error and upgrades.
         self._start_later(node)

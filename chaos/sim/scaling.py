@@ -1,6 +1,6 @@
-"""`python -m chaos.sim.scaling`: does a pool grow in time, and shrink without harm?
+"""`python -m chaos.sim.scaling` checks that pools grow in time and shrink without harming jobs.
 
-The leader's answers and `quorate scaling run` are the real ones; machines take a minute to appear.
+The leader's scaling advice and `quorate scaling run` are the real code. Machines start in a minute.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ from quorate.wire.frames.from_node import Assignment
 from quorate.wire.scaling import PoolView, ReleasedView
 
 SLOTS = 4
-START_S = 60.0  # until a machine has appeared
+START_S = 60.0  # The time that a machine takes to start.
 EVERY_S = 5.0
-KEDA_JOBS = 50_000  # whose 84 pods are below the maximum of the file
-LEAVE_S = 120.0  # for an idle worker to be gone
+KEDA_JOBS = 50_000  # This needs 84 pods, which is below the maximum in keda.yaml.
+LEAVE_S = 120.0  # The time within which a released idle worker must exit.
 TASK, QUEUE = "work", "default"
-RELEASE = "release"  # the task of a schedule, which submits the work
+RELEASE = "release"  # The scheduled task that submits the work.
 SUBMITTED_AT_ONCE = 10_000
 TIMEOUT_MS = 86_400_000
 
 
 class Hand(SimWorker):
-    """Runs each job for as long as its payload says."""
+    """A worker that runs each job for the number of seconds in its payload."""
 
     def _begin(self, key: Key, job: Assignment) -> None:
         world = cast(Site, self.world)
@@ -62,22 +62,22 @@ class Hand(SimWorker):
 
 
 class Site(World):
-    """A cluster, its machines, and whoever scales them."""
+    """A cluster with its worker machines and an autoscaler."""
 
     def __init__(self, cluster: Cluster[SnapshotStorage], nodes: int, usual_s: float) -> None:
         super().__init__(cluster, 1, nodes, False, few)
         self.peaceful = True
-        self.checkers = []  # these walk through all jobs
-        self.nemesis = Mock()  # It is told of due schedules, and harms nobody here.
+        self.checkers = []  # They would scan all jobs, which is too slow.
+        self.nemesis = Mock()  # It is notified of due schedules, but injects no faults.
         self.cluster.clock.epoch_ms = EPOCH_MS
-        self.asked: list[tuple[float, int]] = []  # when, and for how many workers
+        self.asked: list[tuple[float, int]] = []  # (time, number of workers requested)
         self.last_start_s = 0.0
         self.begun = 0
         self.seen: list[PoolView] = []
-        self.views: list[tuple[float, PoolView]] = []  # all that were told, and when
+        self.views: list[tuple[float, PoolView]] = []  # Every response, with its time.
         self.on_release: Callable[[], Coroutine[Any, Any, None]] = AsyncMock()
         self.releasing: asyncio.Task[None] | None = None
-        self.released: dict[str, float] = {}  # idle workers, and when they were sent away
+        self.released: dict[str, float] = {}  # When each idle worker was released.
         self._left_s: dict[str, float] = {}
         self._coming = self._started = 0
         ran = Total(1, 1, round(usual_s * 1000))
@@ -97,7 +97,7 @@ class Site(World):
         self._left_s[worker.name] = self.loop.time()
 
     def idle_ones_left(self) -> tuple[str, bool]:
-        """Who is still there has taken until now."""
+        """Check that the released idle workers exited in time. Return a message and the result."""
         now_s = self.loop.time()
         took_s = [self._left_s.get(name, now_s) - at_s for name, at_s in self.released.items()]
         longest_s = max(took_s, default=0.0)
@@ -105,7 +105,7 @@ class Site(World):
         return told, 0 < longest_s < LEAVE_S and self.released.keys() <= self._left_s.keys()
 
     def alive(self) -> int:
-        """Also those that are leaving."""
+        """Return the number of live workers, including those that are draining."""
         return sum(worker.alive for worker in self.workers)
 
     def present(self) -> int:
@@ -113,7 +113,7 @@ class Site(World):
         return sum(not worker.draining for worker in self.workers)
 
     async def run_command(self, **texts: str) -> bool:
-        """What a script does: starts what is missing. Who shall leave does so by itself."""
+        """Act as a scaling script: start the missing workers. Released workers exit unaided."""
         wanted = int(texts["workers"])
         self.asked.append((self.loop.time(), wanted))
         self._start(wanted)
@@ -125,7 +125,7 @@ class Site(World):
             self.loop.call_later(START_S, self._appear)
 
     def fit_pods(self, replicas: int) -> None:
-        """What a Deployment does: the newest pods end first, and their workers finish."""
+        """Act as a Deployment: drain the newest pods first, or start the missing ones."""
         surplus = self.present() - replicas
         for worker in [each for each in self.workers if not each.draining][::-1][: max(surplus, 0)]:
             worker.drain()
@@ -137,7 +137,7 @@ class Site(World):
         name = f"m{self._started}"
         self.workers.append(Hand(self, name, WorkerSpec(name, SLOTS, (QUEUE,), (RELEASE, TASK))))
 
-    # -- what a client asks ----------------------------------------------------------------------
+    # -- the client API that the autoscaler calls ------------------------------------------------
 
     def _leading(self) -> tuple[SimNode, Scaling]:
         node = self.leader()
@@ -182,7 +182,7 @@ class Site(World):
     # -- work ------------------------------------------------------------------------------------
 
     async def submit(self, seconds: Sequence[float], due_s: float = 0) -> None:
-        await asyncio.sleep(1)  # until somebody leads
+        await asyncio.sleep(1)  # Wait for a leader.
         node, spec = self._leading()[0], JobSpec(TASK, QUEUE, 5, 0, timeout_ms=TIMEOUT_MS)
         due_ms = self.cluster.clock.now_ms() + round(due_s * 1000) if due_s else 0
         for start in range(0, len(seconds), SUBMITTED_AT_ONCE):
@@ -194,16 +194,16 @@ class Site(World):
 
 
 async def _for(site: Site, bounds: Bounds, seconds: float) -> None:
-    """Somebody sees to the pool for so long."""
+    """Run the autoscaler for `seconds`."""
     with_it = asyncio.create_task(site.actuator(bounds).run())
     await asyncio.sleep(seconds)
     with_it.cancel()
 
 
 async def nine(site: Site) -> list[tuple[str, bool]]:
-    """A schedule releases 200,000 jobs of 2 s at nine, which shall have begun five minutes later.
-    Its run submits them three minutes before, as nobody can know what a job will submit."""
-    await _for(site, Bounds(1, 1), 90)  # as it was yesterday
+    """A schedule releases 200,000 jobs of 2 s at 9:00, which should all start within five minutes.
+    Its run submits them three minutes early, because scaling cannot know what a job will submit."""
+    await _for(site, Bounds(1, 1), 90)  # Let the cluster learn about the pool.
     await _for(site, Bounds(0, 0, calm_seconds=0), 30)
     nine_s = site.loop.time() + 300
     site.on_release = lambda: site.submit([2.0] * 200_000, nine_s - site.loop.time() - 1)
@@ -226,7 +226,7 @@ async def nine(site: Site) -> list[tuple[str, bool]]:
 
 
 async def keda(site: Site) -> list[tuple[str, bool]]:
-    """Nine o'clock again, by the rules of KEDA and Kubernetes, from no pod to none."""
+    """The 9:00 burst again, scaled by KEDA and Kubernetes from zero pods and back to zero."""
     await _for(site, Bounds(1, 1), 90)
     await _for(site, Bounds(0, 0, calm_seconds=0), 30)
     nine_s = site.loop.time() + 180
@@ -256,8 +256,8 @@ async def keda(site: Site) -> list[tuple[str, bool]]:
 
 
 async def home(site: Site) -> list[tuple[str, bool]]:
-    """Twenty times a pool of 50 shrinks to 10 and grows again, while jobs of 1 to 120 min run:
-    in turn on all slots, and so few that some workers are idle. The leader dies now and then."""
+    """A pool shrinks from 50 to 10 and regrows 20 times while jobs of 1 to 120 min run. The jobs
+    alternately fill all slots and leave some workers idle. The leader is killed now and then."""
     rng, sizes, jobs = random.Random(1), list[int](), 0
     for turn in range(20):
         await _for(site, Bounds(50, 50, calm_seconds=0), 80)
@@ -283,7 +283,7 @@ async def home(site: Site) -> list[tuple[str, bool]]:
 
 
 async def idle(site: Site) -> list[tuple[str, bool]]:
-    """Workers without a job are gone soon after they were released."""
+    """Idle workers exit soon after they are released."""
     await _for(site, Bounds(50, 50), 90)
     await site.submit([3_600.0] * 8)
     await _for(site, Bounds(10, 10, calm_seconds=0), 120)
@@ -294,7 +294,7 @@ async def idle(site: Site) -> list[tuple[str, bool]]:
 
 
 async def limit(site: Site) -> list[tuple[str, bool]]:
-    """100,000 jobs wait for an API that takes 5 at a time."""
+    """100,000 jobs wait under a concurrency limit of 5, so only 5 slots are requested."""
     await site.submit([2.0])
     node = site._leading()[0]
     await node.process.spawn(propose(node, SetLimit("task", TASK, concurrency=5)))
@@ -309,7 +309,7 @@ async def limit(site: Site) -> list[tuple[str, bool]]:
 
 
 Play = Callable[[Site], Awaitable[list[tuple[str, bool]]]]
-SCENARIOS: dict[str, tuple[Play, int, float]] = {  # nodes, and how long jobs usually run
+SCENARIOS: dict[str, tuple[Play, int, float]] = {  # scenario, nodes, usual run time of a job
     "nine": (nine, 1, 2.0),
     "keda": (keda, 1, 2.0),
     "home": (home, 3, 3_630.0),
@@ -323,7 +323,7 @@ SCENARIOS: dict[str, tuple[Play, int, float]] = {  # nodes, and how long jobs us
 )  # A snapshot of so many jobs is slow.
 @patch("cluster.actors.alerts.evaluator.REST", 0)  # Its pauses would depend on real CPU time.
 def play(name: str) -> list[tuple[str, bool]]:
-    """What was seen, and whether it is as it should be."""
+    """Run a scenario, and return each observation with whether it is as expected."""
     scene, nodes, usual_s = SCENARIOS[name]
     with simulated_cluster() as cluster:
         site = Site(cluster, nodes, usual_s)

@@ -1,7 +1,7 @@
-"""The schedules of a simulated history: every overlap and catch-up policy, odd zones and odd times.
+"""The schedules of a simulated run, with all overlap and catch-up policies and unusual zones.
 
-A history begins shortly before something happens to the clocks of some zone, on an ordinary day, or
-at the end of a month; which schedules it has is drawn from the pool below.
+A run starts shortly before a time zone's clock change, on an ordinary day, or at the end of a
+month. Its schedules are drawn from the pool below.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 from quorate.testing.simulation.clock import EPOCH_MS
 
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
-LEAD_MS = 45_000  # a history begins so long before its zone's transition
+LEAD_MS = 45_000  # A run starts this long before its zone's transition.
 CALENDAR = "feast"
 
 
@@ -24,7 +24,7 @@ def _utc_ms(*fields: int) -> int:
     return round(datetime(*fields, tzinfo=UTC).timestamp() * 1000)  # type: ignore[arg-type,misc]
 
 
-# Zone and instant of a transition: forward, back, half an hour, at midnight, a day that never was.
+# (zone, time of a transition): forward, back, by half an hour, at midnight, and a skipped day.
 MOMENTS = (
     ("Europe/Berlin", EPOCH_MS),
     ("Europe/Berlin", _utc_ms(2027, 3, 28, 1)),
@@ -51,7 +51,7 @@ class Entry:
 
 
 def every(seconds: int, moment_ms: int, **fields: Any) -> Plan:
-    """An interval with a long past, for backfills."""
+    """Return an interval plan that started a day earlier, so that it can be backfilled."""
     anchor_ms = (moment_ms - DAY_MS) // 1000 * 1000
     return Plan((Trigger(every_ms=seconds * 1000, anchor_ms=anchor_ms),), **fields)
 
@@ -61,7 +61,7 @@ def cron(text: str, **fields: Any) -> Plan:
 
 
 def pool(rng: Random, zone: str, moment_ms: int) -> list[Entry]:
-    """All that a history may have; times of day are those around the moment."""
+    """Return all schedules that a run may use. Their times of day are close to `moment_ms`."""
     gap, repeat = rng.choice(("run", "skip", "shift")), rng.choice(("first", "second", "both"))
     dark = tuple(
         Span(at_ms, at_ms + 9_000) for at_ms in range(moment_ms, moment_ms + 3 * MINUTE_MS, 30_000)
@@ -120,7 +120,7 @@ def pool(rng: Random, zone: str, moment_ms: int) -> list[Entry]:
 
 
 def crowd(rng: Random, zone: str, moment_ms: int, count: int) -> list[Entry]:
-    """Many schedules as people have them: minutes, hours, a few seconds; most say no more."""
+    """Return `count` realistic schedules, most of which fire every few minutes."""
     return [_one_of_many(rng, f"s{number:05}", zone, moment_ms) for number in range(count)]
 
 
@@ -152,18 +152,18 @@ def _one_of_many(rng: Random, name: str, zone: str, moment_ms: int) -> Entry:
 
 @dataclass(frozen=True)
 class Scene:
-    """What a history is about. `manned`: jobs are executed by workers, and users are about; else
-    they end by themselves, which is cheap."""
+    """The setup of a run. If `manned`, it has workers and clients. Otherwise the `Reaper` cancels
+    the jobs, which is cheaper to simulate."""
 
     moment_ms: int
     entries: list[Entry]
     outages_ms: tuple[int, ...] = (0, 50_000, 90_000, 10 * MINUTE_MS, 20 * MINUTE_MS)
-    pace_s: tuple[float, float] = (0.1, 3.0)  # from fault to fault
+    pace_s: tuple[float, float] = (0.1, 3.0)  # The range of the time between faults.
     manned: bool = True
 
 
 def few(rng: Random) -> Scene:
-    """About half of the pool, so that histories differ in load, too."""
+    """Return a scene with a random half of the pool, so that runs also differ in load."""
     zone, moment_ms = rng.choice(MOMENTS)
     entries = pool(rng, zone, moment_ms)
     kept = sorted(rng.sample(range(len(entries)), len(entries) // 2))
@@ -171,7 +171,7 @@ def few(rng: Random) -> Scene:
 
 
 def many(rng: Random, count: int = 1_000) -> Scene:
-    """Hours around a moment, with days in which nothing runs."""
+    """Return a scene with many schedules, no workers, and outages of up to 30 hours."""
     zone, moment_ms = rng.choice(MOMENTS)
     outages_ms = (0, 90_000, 20 * MINUTE_MS, 3 * HOUR_MS, 30 * HOUR_MS)
     entries = crowd(rng, zone, moment_ms, count)

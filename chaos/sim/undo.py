@@ -1,7 +1,6 @@
-"""A user who cancels many jobs in parts and takes it back, while whoever leads dies in the middle;
-and what must hold for these jobs.
+"""Simulates bulk cancellations and their undo, with leaders killed midway, and checks the jobs.
 
-Only pending ones are cancelled, so in the end each has run as if nobody had ever cancelled it.
+Only pending jobs are cancelled, so in the end each job must run as if it had never been cancelled.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ if TYPE_CHECKING:
     from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
-PART_JOBS = 8  # of one command, as thousands are elsewhere
+PART_JOBS = 8  # Jobs per command. A real command has thousands.
 PARTS = 5
 
 
 class UndoClient(SimClient):
-    """Submits many jobs, cancels them and takes it back, from the last act to the first or in any
-    other order."""
+    """Submits many jobs, cancels them in parts once or twice, and then undoes the cancellations in
+    random order."""
 
     async def _work(self) -> None:
         while (await self._leading()).raft.state.level < LEVEL_10:  # noqa: ASYNC110
@@ -68,7 +67,7 @@ class UndoClient(SimClient):
         return opened.number
 
     async def _take_back(self, undo_id: int) -> None:
-        """Page by page, as the API does."""
+        """Undo a cancellation page by page, as the API does."""
         dies_at = self.world.rng.randrange(PARTS)
         if await self._is_too_late(undo_id):
             return
@@ -77,14 +76,14 @@ class UndoClient(SimClient):
             if page == dies_at and not self.world.peaceful:
                 self.world.nemesis.kill_leader_soon("a part was taken back")
             result = await self.insist(Undo(undo_id, page))
-            if result is Rejected.UNKNOWN:  # the answer to the one before was lost
+            if result is Rejected.UNKNOWN:  # A retry, after the first response was lost.
                 continue
             if not isinstance(result, Undone) or any(result.codes):
                 self.world.fail(f"page {page} of undo {undo_id} was answered {result!r}")
         await self._is_too_late(undo_id)
 
     async def _is_too_late(self, undo_id: int) -> bool:
-        """A leader whose clock is wrong by an hour ends what can be taken back for an hour."""
+        """Whether the undo entry has expired, because a leader's clock jumped by an hour."""
         known = (await self._leading()).raft.state.tables.undo_log.entries
         if undo_id in known or not self.world.hours_jumped:
             return False
@@ -93,7 +92,7 @@ class UndoClient(SimClient):
 
 
 class UndoChecker(Checker):
-    """Jobs whose cancellation was taken back end in another way."""
+    """Checks that a job whose cancellation was undone does not end as cancelled."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)

@@ -1,7 +1,7 @@
-"""A simulated worker: keeps results until they are acknowledged and follows the leader.
+"""A simulated worker that follows the leader and keeps results until they are acknowledged.
 
-Behaves as `quorate.worker` does on the wire, and on top misbehaves on command: it crashes, stalls
-beyond its TTL and answers late, never answers, hands back.
+It speaks the same protocol as `quorate.worker`. On demand, it also crashes, stalls beyond its TTL
+and reports late, never reports, or releases its jobs.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ Key = tuple[int, int]
 HEARTBEAT_S = WORKER_TTL_MS / 3000
 FLUSH_S = 0.002
 SILENCE_S = WORKER_TTL_MS / 1000
-STOP_S = 0.02  # a cancelled job takes so long to stop
+STOP_S = 0.02  # The time that a cancelled job takes to stop.
 MIN_RUN_S, MAX_RUN_S = 0.005, 0.8
 
 
 @dataclass
 class Results:
-    """What the worker has to say and what it said without an answer yet."""
+    """The worker's reports that are queued, or sent but not yet acknowledged."""
 
     queued: dict[str, list[tuple[Any, ...]]] = field(
         default_factory=lambda: {"done": [], "failed": [], "released": []}
@@ -44,7 +44,7 @@ class Results:
     seq: int = 0
 
     def restart(self, stale: list[Key], credit: int) -> None:
-        """A new connection: everything unacknowledged is said again but for what is stale."""
+        """Queue all unacknowledged reports again for a new connection, except the stale ones."""
         queued: dict[str, list[tuple[Any, ...]]] = {"done": [], "failed": [], "released": []}
         for kind, items in self.unacked.values():
             queued[kind] += items
@@ -87,7 +87,7 @@ class SimWorker:
         return self.world.loop.call_later(delay_s, self._if_up, work, *arguments)
 
     def _if_up(self, work: Any, *arguments: Any) -> None:
-        """A dead process does nothing; a stalled one does it when it goes on."""
+        """Run `work` now, or after a stall has ended. A crashed worker drops it."""
         if not self.alive:
             return
         wait_s = self._stalled_until_s - self.world.loop.time()
@@ -98,18 +98,17 @@ class SimWorker:
 
     @property
     def is_well(self) -> bool:
-        """Connected, awake, and nothing is on its way there."""
+        """Whether the worker is registered, is not stalled, and has no unread frames."""
         awake = self.world.loop.time() >= self._stalled_until_s and not self._inbox
         return self.alive and self.registered and awake
 
     @property
     def free_slots(self) -> int:
-        """Free slots."""
         return 0 if self.draining else self.spec.slots - len(self.running)
 
     @property
     def is_full(self) -> bool:
-        """Nothing may come that has no slot."""
+        """Whether all slots are in use, so that another job would be a protocol violation."""
         return len(self.running) >= self.spec.slots
 
     # -- connecting ------------------------------------------------------------------------------
@@ -272,7 +271,7 @@ class SimWorker:
         self._freed()
 
     def hand_back(self) -> None:
-        """Give everything that runs back unfinished."""
+        """Release all running jobs unfinished."""
         for key, handle in list(self.running.items()):
             if key not in self.stopping:
                 if handle is not None:
@@ -280,7 +279,7 @@ class SimWorker:
                 self._finish(key, "release")
 
     def _end_early(self, key: Key) -> None:
-        """It shall stop and say how it ended; now and then it does not, and is cancelled later."""
+        """Stop an attempt and report it. Sometimes ignore the request, to force a cancellation."""
         handle = self.running.get(key)
         if handle is not None and key not in self.stopping and self.world.rng.random() < 0.8:
             handle.cancel()
@@ -348,5 +347,5 @@ class SimWorker:
         self._drop_link()
 
     def stall(self, stall_s: float) -> None:
-        """Nothing is read, run or said for a while; then all of it at once."""
+        """Freeze the worker for `stall_s` seconds. It then catches up on everything at once."""
         self._stalled_until_s = self.world.loop.time() + stall_s

@@ -1,4 +1,4 @@
-"""Users of workflows, of jobs that depend on others, and of locks; and what must hold for them."""
+"""Simulated clients that use workflows, dependent jobs and locks, and the checker for them."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ if TYPE_CHECKING:
     from cluster.machine.workflows.dag_index import Graph
     from cluster.machine.workflows.table import Workflow
 
-FLOW = "flow"  # the tag of all jobs that come about here
+FLOW = "flow"  # The tag of all jobs that this module creates.
 ENDS: tuple[Any, ...] = ("success", "success", "failure", "ended")
-SIZES = {"seats": 3}  # places of locks; others have one
+SIZES = {"seats": 3}  # The capacity of locks. The default is one.
 LOCKS = ("db", "tape", "seats")
 TTL_MS = 4_000
-REST_S = 1.5  # between two leaders that die at a move
+REST_S = 1.5  # The minimum time between two leader kills by `Moments`.
 
 
 class FlowClient(SimClient):
-    """Submits graphs, changes its mind, and takes locks."""
+    """Submits, pauses, retries and cancels workflows, links jobs, and takes locks."""
 
     def __init__(self, world: World, name: str) -> None:
-        self.flows: dict[int, bool] = {}  # acknowledged -> whether it was told to stop or go again
+        self.flows: dict[int, bool] = {}  # workflow id -> whether it was cancelled or retried
         super().__init__(world, name)
 
     async def _work(self) -> None:
@@ -113,7 +113,7 @@ class FlowClient(SimClient):
             self.world.fail(f"{self.name}: workflow {key} was answered {result!r}")
 
     async def _link(self) -> None:
-        """A job that waits for another one, which may be over by then."""
+        """Submit a job that depends on another job, which may have finished by then."""
         spec, after, key = self._spec(), Callback(self._spec()), self._key()
         group = LinkedGroup(spec, [b"1"] * 3, on_success=after, on_failure=after, locks=("tape",))
         first = await self.insist(SubmitLinked([group], key, 1, 10**9))
@@ -123,7 +123,7 @@ class FlowClient(SimClient):
         second = await self.insist(SubmitLinked([waiting], f"{key}+", 1, 10**9))
         if not isinstance(second, Submitted) and second is not Rejected.FINISHED:
             self.world.fail(f"{self.name}: a job that waits was answered {second!r}")
-        if self.world.rng.random() < 0.5:  # whoever waits for the lock must not start beside them
+        if self.world.rng.random() < 0.5:  # Lock waiters must not start while these stop.
             await asyncio.sleep(self.world.rng.random())
             await self.insist(CancelJobs([*range(first.first, first.first + 3)], self.name))
 
@@ -139,11 +139,11 @@ class FlowClient(SimClient):
             await self.insist(ReleaseLock(name, self.name))
 
 
-Marks = tuple[int, bool, list[tuple[int, int]]]  # of a workflow: state, paused; of steps: and undo
+Marks = tuple[int, bool, list[tuple[int, int]]]  # state, paused, each step's (state, undo)
 
 
 def _named(flow: Workflow, marks: Marks) -> Iterator[str]:
-    """What stands in the marks, as people say it."""
+    """Yield a readable name for each state in `marks`."""
     state, is_paused, steps = marks
     yield f"workflow {'paused' if is_paused else lifecycle.STATUS[state]}"
     for plan, (state, undo) in zip(flow.plans, steps, strict=True):
@@ -153,13 +153,13 @@ def _named(flow: Workflow, marks: Marks) -> Iterator[str]:
 
 
 class Moments:
-    """The life of workflows and locks in single moves. Whoever leads dies at the first of each kind
-    in a history, while what follows from it is under way."""
+    """Watches the state transitions of workflows and locks. At the first transition of each kind in
+    a run, it kills the leader while the consequences are still in progress."""
 
     def __init__(self, world: World) -> None:
-        self.met: dict[str, None] = {}  # by the death of a leader
+        self.met: dict[str, None] = {}  # The transitions at which a leader was killed.
         self._world = world
-        self._flows: dict[int, Marks] = {}  # those that go on
+        self._flows: dict[int, Marks] = {}  # The running workflows.
         self._fences: dict[str, set[int]] = {}
         self._rests_until_s = 0.0
 
@@ -196,8 +196,8 @@ class Moments:
 
 
 class Flows(Checker):
-    """Every workflow ends, each step as the others' ends say, and no job of it is created twice; a
-    lock's fence grows with each owner, and nobody has more places than there are."""
+    """Checks that every workflow ends, that steps run or are skipped as their dependencies require,
+    and that no job is created twice. Also checks locks' capacity and growing fencing tokens."""
 
     def __init__(self, world: World, clients: list[FlowClient]) -> None:
         super().__init__(world)

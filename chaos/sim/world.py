@@ -1,7 +1,7 @@
-"""One simulated history: a cluster, its workers and users, and everything that goes wrong.
+"""One simulated run of a cluster with its workers, clients and faults.
 
-The only source of chance is one seeded generator and the only clock is the loop's, so a seed is a
-history. `trace` folds every event into a digest; two runs of a seed must agree in it.
+All randomness comes from one seeded generator and all time from the loop, so the seed determines
+the run. `trace` hashes every event into a digest, which must be equal for two runs of a seed.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ from quorate.testing.simulation.patch_running_loop import SimulatedLoop
 from quorate.testing.simulation.process_task_tracking import Process
 from quorate.wire.frames.from_node import Assignment
 
-SETTLE_S = 600.0  # after the faults, everything must have ended within this
+SETTLE_S = 600.0  # Everything must finish within this time after the faults.
 LATE_REPORTS = 4
-CLOCK_JUMP_MS = 10_000  # the guard's bound, in half of all histories
+CLOCK_JUMP_MS = 10_000  # The clock guard's threshold, used in half of the runs.
 OFFERS = (
     (("default", "mail"), ("work", "send")),
     (("default",), ("work", "send")),
@@ -80,15 +80,15 @@ class Report:
     entries: int
     elections: int
     jobs: int
-    launched: int = 0  # occurrences of schedules
-    recorded: int = 0  # and those that did not run
-    releases: tuple[int, int] = (0, 0)  # changes of a node's release, refusals to go on with one
+    launched: int = 0  # Occurrences of schedules that ran.
+    recorded: int = 0  # Occurrences that were recorded as not run.
+    releases: tuple[int, int] = (0, 0)  # (release changes, refusals to run a release)
     tail: list[str] = field(default_factory=list)
-    moments: list[str] = field(default_factory=list)  # of workflows and locks at which leaders died
+    moments: list[str] = field(default_factory=list)  # Transitions at which leaders were killed.
 
 
 class World(Simulation):
-    """Everything of one run. Parts call `fail` when something is wrong; the run then ends."""
+    """All parts of one run. A part that finds a violation calls `fail`, which ends the run."""
 
     loop: SimulatedLoop
 
@@ -115,27 +115,27 @@ class World(Simulation):
         self.fast_paths = fast_paths
         self.rng = Random(seed)
         # Idle clusters, busy ones and overloaded ones have different bugs.
-        self.wanders = wanders  # all clocks go wrong together, by hours and by years
+        self.wanders = wanders  # Whether all clocks jump ahead together, by up to five hours.
         self.load = self.rng.choice((0.05, 1.0, 3.0, 3.0))  # requests per second and client
         self.slots_max = self.rng.choice((2, 8))
         self.scene = stage(self.rng)
         cluster.clock.epoch_ms = self.scene.moment_ms - LEAD_MS
         self.schedules = {entry.id: entry for entry in self.scene.entries}
         self.days: dict[str, frozenset[int]] = {CALENDAR: frozenset()}
-        self.guard_ms = self.rng.choice((0, CLOCK_JUMP_MS))  # 0: clocks are followed blindly
+        self.guard_ms = self.rng.choice((0, CLOCK_JUMP_MS))  # 0 disables the guard.
         self.ledger = Ledger(cast(Any, Quorum(self.loop)), self.rng, nodes)
-        self.rollout = Rollout(self) if rolls else None  # where there are two releases
+        self.rollout = Rollout(self) if rolls else None  # Only with two releases.
         storage = partial(SnapshotStorage, self.ledger, self.fail, self.guard_ms, self.rollout)
         members = cluster.add_nodes("n", nodes, storage, fast_paths=fast_paths, **SETTINGS)
         self.nodes = {node.id: node for node in members}
         self.workers: list[SimWorker] = []
-        self.reaper: Reaper | None = None  # where there are no workers
+        self.reaper: Reaper | None = None  # Only in scenes without workers.
         self.users = Process("users")  # The place of all workers and clients on the network.
         self.requests: dict[str, int] = {}
         self.acked: dict[str, list[int]] = {}
         self.acked_cancels: dict[int, None] = {}
-        self.undone: dict[int, bool] = {}  # whose cancellation is taken back, if still possible
-        self.hours_jumped = 0  # by clocks of nodes, which ends what has a time
+        self.undone: dict[int, bool] = {}  # job id -> whether its undo is still possible
+        self.hours_jumped = 0  # One-hour clock jumps, which can expire undo entries.
         self.truly_done: dict[tuple[int, int], None] = {}
         self.peaceful = False
         self.front = 0  # the newest log entry that any node has applied
@@ -154,7 +154,7 @@ class World(Simulation):
         ]  # fmt: skip
         if not rolls:  # Below the highest feature level, the state machine ignores the setting.
             self.checkers.append(BothWays(self))
-        self._has_flows = flows  # users of workflows and locks
+        self._has_flows = flows  # Whether clients use workflows and locks.
         self._has_limits = limits
         self.held = MutualExclusion(self) if flows or limits else None
         if self.held is not None:
@@ -162,7 +162,7 @@ class World(Simulation):
         self.batches = Batches(self) if batches else None
         self._has_undo = undo
 
-    # -- what parts say --------------------------------------------------------------------------
+    # -- events ----------------------------------------------------------------------------------
 
     def _watch_node(self, node: SimNode) -> None:
         def trace_role(leads: bool) -> None:
@@ -185,7 +185,7 @@ class World(Simulation):
         return patch.object(stream_websocket.WorkerConnection, "send_jobs", send_checked)
 
     def observe(self, node: SimNode, effects: Effects, index: int) -> None:
-        """A node applied an entry."""
+        """Called when a node applies an entry. The checkers see only the first application."""
         self._digests.applied(node, index)
         if index != self.front + 1:
             return
@@ -217,15 +217,15 @@ class World(Simulation):
         self.acked_cancels[job_id] = None
 
     def waited(self, node: SimNode, job_id: int) -> None:
-        """A waiter was told that the job is over: on that node it must not be live."""
+        """Trace that a node told a waiting client that the job has finished."""
         self.trace(f"waited for {job_id} at {node.name}")
 
     def backfilled(self, schedule_id: str, backfill_id: int, nominals: list[int]) -> None:
-        """An operator was told that these will run."""
+        """Record the nominal times of an acknowledged backfill."""
         self.occurrences.backfills[schedule_id, backfill_id] = nominals
 
     def started(self, worker: SimWorker, job: Assignment) -> None:
-        """A worker began an attempt; nobody may begin the same one again."""
+        """Record the start of an attempt, and fail if another worker has also started it."""
         key = (job.job_id, job.attempt)
         self.trace(f"  {worker.name} starts {key}")
         before = self._started.setdefault(key, worker.name)
@@ -237,10 +237,10 @@ class World(Simulation):
     def produced(self, key: tuple[int, int], outcome: str) -> None:
         self.truly_done[key] = None
 
-    # -- what parts ask --------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------
 
     def wire_s(self) -> float:
-        """How long a message between machines takes."""
+        """Return a random network latency."""
         slow = self.rng.random() < 0.02 and not self.peaceful
         return self.rng.uniform(0.05, 0.4) if slow else self.rng.uniform(0.0002, 0.003)
 
@@ -251,7 +251,7 @@ class World(Simulation):
         return self.cluster.clock.now_ms()
 
     def latest_now_ms(self) -> int:
-        """Replicated time as far as any node knows, and the true time if that is later."""
+        """Return the latest replicated time of any node, or the true time if that is later."""
         known = [node.raft.state.now_ms for node in self.nodes.values()]
         return max(self.true_now_ms(), *known)
 
@@ -260,20 +260,20 @@ class World(Simulation):
         return self.rng.choice(living) if living else None
 
     def plan_run(self, job: Assignment) -> str:
-        """What becomes of an attempt."""
+        """Choose the outcome of an attempt."""
         if self.peaceful:
             return "done"
         outcomes = ("done", "fail", "fatal", "hang", "release")
         return self.rng.choices(outcomes, (80, 10, 2, 4, 4))[0]
 
     async def quietly(self, work: Awaitable[Any]) -> None:
-        """For operators who do not insist."""
+        """Await an operator's request, and do not retry if it fails."""
         try:
             await work
         except (NotLeader, OutcomeUnknown, Overloaded):
             self.trace("an operator's request failed")
 
-    # -- the cast --------------------------------------------------------------------------------
+    # -- workers and clients ---------------------------------------------------------------------
 
     def add_worker(self) -> None:
         self.workers = [worker for worker in self.workers if worker.alive]
@@ -294,7 +294,7 @@ class World(Simulation):
         self.trace(f"{worker.name} left")
 
     async def run(self, minutes: float, clients: int) -> None:
-        """Live through `minutes` of faults, then through peace until everything has ended."""
+        """Inject faults for `minutes`, then run without faults until everything has finished."""
         self._names: list[str] = []
         for node in self.nodes.values():
             node.boot()
@@ -320,7 +320,7 @@ class World(Simulation):
         for user in users:
             user.stopped = True
         await asyncio.gather(*(user.task for user in users), nemesis.task)
-        # An entry under way, or a client's request, may have had a wrong clock's time.
+        # An entry or request in flight may carry the time of a wrong clock.
         latest_ms = self.latest_now_ms() + self.wanders * WRONG_MS_MAX
         if latest_ms > max(node.wall.now_ms() for node in self.nodes.values()):
             nemesis.set_clocks(latest_ms)
@@ -333,7 +333,7 @@ class World(Simulation):
             self.occurrences.before_deletion(leader)
         await operator.delete_all()
         await self._settle(())
-        await self._settle(())  # half a second later: histories write a little later
+        await self._settle(())  # Wait half a second more for the histories' delayed writes.
         watch.cancel()
         for checker in self.checkers:
             checker.at_end()
@@ -359,7 +359,7 @@ class World(Simulation):
         return users
 
     def staff(self) -> None:
-        """At the end every queue and task is served by somebody."""
+        """Make sure that some worker serves every queue and task, so that all jobs can finish."""
         self.workers = [worker for worker in self.workers if worker.alive and not worker.draining]
         queues, tasks = OFFERS[0]
         if not any((w.spec.queues, w.spec.tasks) == (queues, tasks) for w in self.workers):
@@ -374,8 +374,8 @@ class World(Simulation):
             self._queues.look()
 
     def haunt(self, worker: SimWorker) -> None:
-        """The process is gone, but what it had started reports by itself later, as attempts of
-        workers that speak plain HTTP do: to any leader, without a connection."""
+        """Send late reports for a crashed worker's attempts. They go to any leader without a
+        connection, like the reports of workers that use plain HTTP."""
         for job_id, attempt in worker.running:
             for _ in range(LATE_REPORTS):
                 delay_s = self.rng.uniform(0.1, 6.0)
@@ -426,7 +426,7 @@ def run_seed(
     undo: bool = False,
     fast_paths: bool = True,
 ) -> Report:
-    """Live through one history. The report lists what went wrong; empty is good."""
+    """Simulate one seed. The run passed if the report lists no failures."""
     with simulated_cluster() as cluster:
         world = World(
             cluster, seed, nodes, echo, stage, rolls, wanders, flows, limits, batches, undo,

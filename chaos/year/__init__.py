@@ -1,1 +1,1 @@
-"""A node's year at an ordinary pace, in minutes: does anything grow that should not?"""
+"""Simulates a year of ordinary load on one node in minutes, to detect unbounded growth."""

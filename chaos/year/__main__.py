@@ -1,4 +1,4 @@
-"""A year of a node in minutes: fails if anything grows, or a job is missing in the history.
+"""Simulates a year of a node in minutes. Fails if anything grows or the history lacks jobs.
 
 python -m chaos.year
 python -m chaos.year --jobs-per-day 3000 --days 365 --retention-days 30 --seed 7
@@ -19,13 +19,13 @@ from chaos.year.workload import DAY_MS, RUNS_A_DAY, SCHEDULES, Workload
 from cluster.clock import ManualClock
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
-SAMPLES = 24  # behind the retention
+SAMPLES = 24  # Taken after the first retention period.
 
 
 async def live(
     folder: Path, *, days: int, jobs_per_day: int, retention_days: int, seed: int, tell: bool = True
 ) -> list[str]:
-    """Lives through so many days; returns what is wrong at the end, one sentence each."""
+    """Simulate `days` days, and return one sentence for each problem found."""
     clock = ManualClock()
     node = FastNode(folder, clock, retention_days * DAY_MS)
     found = crowd.faults(node, seed)

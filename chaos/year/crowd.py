@@ -1,4 +1,4 @@
-"""Ten thousand queues at once: what `/metrics` shows, and which names stay when they are idle."""
+"""Checks with 10,000 queues that `/metrics` stays small and the right idle queues are kept."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ LINES_MAX = 4 * (QUEUES_SHOWN_MAX + 1) + 500  # four states of each queue, and a
 
 
 def faults(node: FastNode, seed: int, queues: int = QUEUES) -> list[str]:
-    """Gives each of so many queues a job and takes it away again, in any order; returns what is
-    wrong then, one sentence each."""
+    """Submit a job to each of `queues` queues and cancel the jobs in random order. Return one
+    sentence for each problem found."""
     names = [f"crowd-{number}" for number in range(queues)]
     first_id = node.state.next_job_id
     at_ms = node.wall.now_ms() + 3_600_000

@@ -24,15 +24,15 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.settings import Settings
 from quorate.testing.node_without_raft import SingleNode
 
-READER_CACHE_BYTES = 1 << 20  # small, so that a short run fills it, too
+READER_CACHE_BYTES = 1 << 20  # Small, so that even a short run fills it.
 
 
 class RefusedError(AssertionError):
-    """The machine refuses what a correct leader proposed."""
+    """The state machine rejected a command that a correct leader would propose."""
 
 
 class _Buffer(SimHistory):
-    """Holds what an entry has finished, until the node writes it."""
+    """Holds the jobs that an entry has finished, until the node writes them."""
 
     def __init__(self) -> None:
         super().__init__(asyncio.get_running_loop(), {}, {})
@@ -68,7 +68,7 @@ class FastNode(SingleNode):
         return self._buffer
 
     def book(self, *commands: Command) -> Effects:
-        """Raises RefusedError."""
+        """Apply the commands as one entry. Raises RefusedError if one is rejected."""
         index = self.raft.applied_index + 1
         entry = encode_batch(Batch(1, self.wall.now_ms(), list(commands)))
         results = cast(list[Result], self.raft.apply(entry, index))
@@ -85,7 +85,7 @@ class FastNode(SingleNode):
             buffer.batches, buffer.events = [], []
 
     def tidy(self) -> None:
-        """All that the upkeep of the history has to do by now."""
+        """Run all pending maintenance of the history."""
         while self.upkeep.step():
             pass
 

@@ -1,8 +1,8 @@
-"""Sizes of everything that could grow, and the rule by which they are judged.
+"""Measures everything that could grow, and detects growth.
 
-A history grows until its retention is over; by then everything else has long reached its size. What
-comes behind is halved: nothing may be larger in the second half than it was in the first, but for
-the chance in what users do.
+The history grows until its retention period has passed, and everything else levels off earlier. The
+samples from after that are split in two halves. No size may be larger in the second half than in
+the first, apart from random variation.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from cluster.history.record_types import Query
 from cluster.machine import snapshot, views
 from cluster.vitals.memory import rss_bytes
 
-SHARE = 0.15  # more than before is growth,
-# unless it is less than this.
+SHARE = 0.15  # A relative increase above this counts as growth.
+# Absolute increases up to these sizes are ignored.
 FLOORS = {
-    "resident bytes": 8 << 20,  # Python gives little back
+    "resident bytes": 8 << 20,  # Python returns little memory to the system.
     "objects": 20_000,
     "lanes": LANES_KEPT_MIN,
     "cached bytes": 256 << 10,
@@ -63,7 +63,7 @@ def measured(node: FastNode) -> Sizes:
 
 
 def growing(samples: Sequence[Sizes]) -> list[str]:
-    """What grew, one sentence each; `samples` begin when the retention is over."""
+    """Return one sentence for each size that grew. `samples` start after the retention period."""
     half = len(samples) // 2
     found = []
     for name in samples[0]:

@@ -1,4 +1,4 @@
-"""What users and workers do in a year: jobs of every fate, and names that nobody uses twice."""
+"""A year's workload: jobs with every kind of outcome, and a steady stream of new names."""
 
 from __future__ import annotations
 
@@ -30,25 +30,25 @@ RUN_MS = 40
 RETRY_MS = 60_000
 EXPIRES_MS = 2 * HOUR_MS
 PAUSE_MS_MIN = 2 * RUN_MS
-DEAD_MAX = 20  # as `dead_letters_max` bounds them
+DEAD_MAX = 20  # Stands in for `dead_letters_max`.
 CUSTOMERS = 12_000  # each with a queue of its own
-EVERY = 50  # jobs between two looks at lists
+EVERY = 50  # The history is queried once per this many jobs.
 SCHEDULES = ("mornings and evenings", "nights and noons")
 RUNS_A_DAY = 4  # of each schedule
 
-# What becomes of a job, by its name, and how often.
+# The task names, each of which has a fixed outcome, and their weights.
 FATES = {
     "send": 80,
     "later": 8,  # starts days after it was submitted
     "shaky": 6,  # fails once
-    "broken": 3,  # fails for good
-    "ignored": 1,  # expires, for no worker wants it
-    "tried-once": 2,  # fails, and expires before somebody tries it again
+    "broken": 3,  # fails permanently
+    "ignored": 1,  # expires, because no worker takes it
+    "tried-once": 2,  # fails, and expires before its retry starts
 }
 
 
 class Workload:
-    """`day` after `day`; deterministic but for the seed."""
+    """Generates the load one `day` at a time. The seed determines it completely."""
 
     def __init__(self, node: FastNode, jobs_per_day: int, seed: int) -> None:
         self._node = node
@@ -67,7 +67,7 @@ class Workload:
             self._book(PutSchedule(name, JobSpec("send"), b"{}", "", every_ms, first_ms))
 
     def day(self) -> None:
-        """Jobs come within an hour, one by one; then the schedules have theirs."""
+        """Submit the day's jobs singly within an hour, then let the schedules run."""
         pause_ms = max(HOUR_MS // self._jobs_per_day, PAUSE_MS_MIN)
         for _ in range(self._jobs_per_day):
             self._pass(pause_ms - RUN_MS + self._rng.randrange(-9, 10))
@@ -113,7 +113,7 @@ class Workload:
         return effects
 
     def _work(self) -> None:
-        """Everything that is due is launched, run and answered."""
+        """Launch all due schedules, and run all ready jobs."""
         while self._due or self._ready:
             due, self._due = self._due, []
             for schedule_id, fire_ms in due:
@@ -144,7 +144,7 @@ class Workload:
             self._book(CompleteJobs(1, [i for i, _ in done], [attempt for _, attempt in done]))
 
     def _look_around(self) -> None:
-        """A user looks at the newest jobs, at some of a tag, and at one of long ago."""
+        """Query the newest jobs, the failed jobs with a tag, and one random job."""
         reader, next_id = self._node.reader, self._node.state.next_job_id
         reader.page(Query(), next_id, 50)
         reader.page(Query(tag="tag-3", status="failed"), next_id, 5)

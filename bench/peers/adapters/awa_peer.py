@@ -11,8 +11,8 @@ import kit
 from psycopg import AsyncConnection
 
 QUEUE = "peers"
-WORKERS = 512  # as many as it claims at once
-# Its own view of jobs, awa.jobs, takes a minute for 200 that are completed.
+WORKERS = 512  # As many as Awa claims at once.
+# Awa's own view, awa.jobs, takes a minute to count 200 completed jobs.
 COMPLETED = """
 SELECT (SELECT coalesce(sum(completed_count), 0) FROM awa.receipt_completion_batches)
      + (SELECT count(*) FROM awa.done_entries)

@@ -17,13 +17,13 @@ from nats.js.errors import ServiceUnavailableError
 asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())  # of client and worker
 STREAM, SUBJECT, GROUP = "peers", "peers.*", "workers"
 COPIES = 3
-PENDING_MAX = 4_000  # as many as the client submits at once
+PENDING_MAX = 4_000  # As many as the client submits at once.
 START_S = 30
 TASKS = {f"peers.{name}": kit.coroutine(name) for name in kit.TASKS}
 
 
 async def create(stream: JetStreamContext) -> None:
-    """The servers refuse streams until they have elected who places them."""
+    """Create the stream, and retry until the servers have elected their metadata leader."""
     config = StreamConfig(
         name=STREAM, subjects=[SUBJECT], retention=RetentionPolicy.WORK_QUEUE, num_replicas=COPIES
     )

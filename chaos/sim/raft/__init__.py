@@ -1,4 +1,4 @@
-"""Deterministic simulation of consensus as shipped: real journals, snapshots and machine.
+"""Deterministic simulation of the real consensus code, journals, snapshots and state machine.
 
-`world.py` tells one history. What is real in it stands in docs/understand/testing.md.
+`world.py` runs one seed. docs/understand/testing.md explains which parts are real.
 """

@@ -1,7 +1,7 @@
-"""Users of the simulated cluster: registers kept as schedules of the real machine, and floods.
+"""Clients of the Raft simulation. They use schedules as registers, and send bursts of writes.
 
-Every entry carries a mark of its own, so that the world can tell what became of each proposal, also
-of those whose answer got lost. The histories are judged by `chaos.linearizable`.
+Every entry carries a unique mark, so the simulation knows the fate of each proposal even if its
+response is lost. `chaos.linearizable` checks the histories.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from chaos.sim.raft.node import Life
     from chaos.sim.raft.world import World
 
-COMMAND = b"\x00"  # what the entries of proposals begin with
+COMMAND = b"\x00"  # The first byte of an entry that holds a proposal.
 MARK = re.compile(rb"#p(\d+)#")
 NEVER_MS = 9_000_000_000_000  # no schedule fires by itself here
 SPEC = JobSpec("work")
 POISON = b"#poison#"
 READ_TIMEOUT_MS = 1_500
-RUDE_EVERY = 29  # proposals; what their callback raises is its own problem (A11)
+RUDE_EVERY = 29  # Every 29th proposal's callback raises, which the node must tolerate (A11).
 KEYS = ("r1", "r2", "r3")
 _encode = msgspec.msgpack.Encoder().encode
 _decode_epoch = msgspec.msgpack.Decoder(tuple[int, int, msgspec.Raw]).decode
@@ -38,7 +38,7 @@ _decode_epoch = msgspec.msgpack.Decoder(tuple[int, int, msgspec.Raw]).decode
 
 @dataclass
 class Proposal:
-    """One proposal and everything that happened to it; times count the events of the history."""
+    """One proposal and its outcome. Times are positions in the sequence of events."""
 
     number: int
     key: str
@@ -64,7 +64,7 @@ class Users:
         self._reads: dict[str, list[Operation]] = {key: [] for key in KEYS}
         self._to_verify: list[Proposal] = []
         self._events = 0
-        self._epoch = 0  # of the machine, after all that is committed
+        self._epoch = 0  # The state machine's epoch after all committed entries.
         self._open: deque[tuple[float, Proposal]] = deque()
         self.stopped = False
         self.on_applied: list[Any] = []  # called once, at the next answered proposal
@@ -85,7 +85,7 @@ class Users:
     # Proposals -----------------------------------------------------------------------------
 
     def propose(self, life: Life, key: str, what: tuple[str, ...]) -> Proposal:
-        """Reaches the node in its own time: a paused one takes it when it wakes up."""
+        """Propose in the node's context, so that a paused node handles it when it resumes."""
         number = len(self._proposals)
         proposal = Proposal(number, key, what, self._now(), life)
         self._proposals.append(proposal)
@@ -95,12 +95,12 @@ class Users:
     def _hand_in(self, proposal: Proposal) -> None:
         life = proposal.life
         if life.is_over or not life.is_started:
-            proposal.ends, proposal.outcome = 1, ProposalOutcome.REFUSED  # nobody listens
+            proposal.ends, proposal.outcome = 1, ProposalOutcome.REFUSED  # The node is down.
             return
         self._open.append((self._world.loop.time(), proposal))
         kind, mark = proposal.what[0], b"#p%d#" % proposal.number
         if kind == "delete":
-            # The mark is a second command: a schedule that nobody knows is deleted.
+            # The mark goes into a second command, which deletes a schedule that does not exist.
             commands = [_raw(DeleteSchedule(proposal.key)), _raw(DeleteSchedule(mark.decode()))]
         else:
             put = PutSchedule(
@@ -114,7 +114,7 @@ class Users:
         life.raft.propose_raw(commands, ended)
 
     def poison(self, life: Life) -> None:
-        """An entry on which the machine raises, on every node alike."""
+        """Propose an entry that makes the state machine raise on every node."""
         self.poisoned += 1
         entry = _encode((life.raft.epoch, 0, [_raw(DeleteSchedule(POISON.decode()))]))
 
@@ -140,7 +140,7 @@ class Users:
             raise RuntimeError("a client's callback has a bug")
 
     def committed(self, index: int, content: bytes) -> None:
-        """An entry is committed for the first time anywhere."""
+        """Called when the first node commits an entry."""
         if content[:1] != COMMAND:
             return
         epoch = _decode_epoch(content[1:])[0]
@@ -169,7 +169,7 @@ class Users:
                 self._world.fail(f"proposal {proposal.number} is open for {limit_s} s")
 
     def verify(self) -> None:
-        """I4: after each callback, what was answered meanwhile is true."""
+        """I4: check after each callback that new responses agree with the committed log."""
         for proposal in self._to_verify:
             if proposal.outcome is ProposalOutcome.APPLIED and not proposal.index:
                 self._world.fail(f"proposal {proposal.number} was acknowledged, not committed")
@@ -183,7 +183,7 @@ class Users:
     # Reads ---------------------------------------------------------------------------------
 
     def read_aside(self, life: Life, key: str) -> None:
-        """A read that nobody waits for."""
+        """Start a read in the background."""
         self._world.adopt(self.read(life, key))
 
     def read(self, life: Life, key: str) -> asyncio.Task[None]:
@@ -241,7 +241,7 @@ class Users:
                 await self._until_ended(proposal)
 
     async def _until_ended(self, proposal: Proposal) -> None:
-        """A client waits for its answer, but not for ever."""
+        """Wait up to 1.5 seconds for the proposal's outcome."""
         for _ in range(150):
             if proposal.ends:
                 return
@@ -250,11 +250,11 @@ class Users:
     async def _patience(self, task: asyncio.Task[None]) -> None:
         await asyncio.wait([task], timeout=2.0)
 
-    # Judgement -----------------------------------------------------------------------------
+    # Checks --------------------------------------------------------------------------------
 
     def judge(self) -> None:
-        """Linearizability of each register. A write without an answer took effect if and when it
-        was committed, which is known here, so no history has open ends."""
+        """Check that each register is linearizable. The simulation knows whether and when an
+        unanswered write was committed, so no history has open operations."""
         histories = {key: list(reads) for key, reads in self._reads.items()}
         for proposal in self._proposals:
             if proposal.key not in histories or not proposal.index or proposal.is_void:
@@ -279,7 +279,7 @@ class Users:
 
 
 def step(state: Any, one: Operation) -> Any:
-    """A register: "" is absent. An answer "?" fits every state, as does its having no effect."""
+    """The model of a register, where "" means absent. The response "?" fits every state."""
     what, answer = one.what, one.answer
     assert isinstance(what, tuple) and isinstance(answer, tuple)
     kind = what[0]

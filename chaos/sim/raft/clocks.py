@@ -1,4 +1,4 @@
-"""Clocks that disagree and chance that repeats: what `pin` is given instead of the real ones."""
+"""Skewed clocks and seeded randomness, which `pin` receives in place of the real ones."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from quorate.testing.simulation.clock import EPOCH_MS
 
 
 class NodeClock:
-    """Both clocks of one machine: the monotonic one began somewhere and runs a little wrong, the
-    wall clock is off by anything and jumps. A machine keeps its clocks across restarts."""
+    """The clocks of one machine, which persist across restarts. The monotonic clock has a random
+    origin and may drift. The wall clock may have an offset, and can jump."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: Random) -> None:
         self._loop = loop
@@ -35,8 +35,8 @@ class NodeClock:
 
 
 class SimSurroundings:
-    """`pin.TimeAndRandomness` of all nodes at once: each reads its own clock, all share one
-    chance."""
+    """The `pin.TimeAndRandomness` for all nodes. Each node reads its own clock, and all share one
+    random generator."""
 
     def __init__(self, loop: NodeLoop, rng: Random) -> None:
         self._loop = loop
@@ -45,7 +45,7 @@ class SimSurroundings:
         self._rng = rng
 
     def monotonic(self) -> float:
-        """Read very often, hence without a call more than needed."""
+        """Return the current node's monotonic time. The formula is inlined for speed."""
         being = BEING.get()
         if being is None:
             return self._loop.time()

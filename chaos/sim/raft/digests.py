@@ -1,4 +1,4 @@
-"""I9: the same log makes the same state, on every node and through every snapshot."""
+"""Checks I9: the same log produces the same state on every node, also through snapshots."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Digests:
             self._world.fail(f"{life.id} has digest {digest:08x} at {index}, others {known:08x}")
 
     def restored(self, life: Life, digest: int) -> None:
-        """A snapshot was loaded; how far it reaches shows when the node has taken it on."""
+        """Record the digest of a loaded snapshot. `look` checks it once its index is known."""
         self._restored[life] = digest
 
     def look(self, life: Life) -> None:

@@ -1,7 +1,7 @@
-"""What the disk of a node holds of its log, by the bytes that were synced and nothing else.
+"""Tracks the log that a node's disk really holds, using only the bytes that were synced.
 
-The node itself only believes it: here the durable image of its files is read when it starts, and
-every batch is replayed when its sync has ended. Whoever checks promises compares the two.
+It reads the durable image of the journal when the node starts, and replays each batch after its
+sync. Checks can compare this with what the node believes to be durable.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class DurableLog:
         return self.terms[position] if 0 <= position < len(self.terms) else None
 
     def synced(self, parts: Sequence[bytes]) -> None:
-        """The disk says that a batch of these parts is durable; believed if its file is."""
+        """Replay a batch that is reported as durable, unless the journal has unsynced bytes."""
         for path in self._storage.files():
             if path.suffix == SUFFIX and self._storage.unsynced_bytes(path):
                 return
@@ -64,8 +64,8 @@ class DurableLog:
 
 
 def needed_bytes(storage: MemoryStorage, path: Path) -> range:
-    """Where damage must be noticed. Of the journal's newest file: what an intact batch follows, as
-    a damaged end may be what power loss has torn."""
+    """Return the byte range of a file in which corruption must be detected. This excludes the last
+    batch of the newest journal file, where damage looks like a write torn by a power loss."""
     data = storage.read(path)
     header = binary_format.SegmentHeader.decode(data)
     if path.suffix != SUFFIX or header is None:

@@ -1,4 +1,4 @@
-"""What a simulated node stands on: a disk that takes its time, calls that last, links to others."""
+"""The host of a simulated node: its disk and background calls with latency, and its network."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ if TYPE_CHECKING:
     from chaos.sim.raft.node import Life
 
 T = TypeVar("T")
-NOBODY = contextvars.Context()  # for what happens to a node, not in it
+NOBODY = contextvars.Context()  # For callbacks that belong to no node.
 FULL_RETRY_S = 0.1
 
 
 class Pace:
-    """How slow the machine of a node is; faults change it. Ranges in seconds."""
+    """The latencies of a node's machine, in seconds. Faults change them."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
         self.write_s = (0.00002, 0.0002)
         self.fsync_s = rng.choice(((0.0002, 0.001), (0.0005, 0.004), (0.002, 0.02)))
         self.call_s = (0.0005, 0.01)
-        self.stall_s = 0.0  # the loop stands still for so long when a snapshot is restored
-        self.apply_s = 0.0  # what the machine takes for one entry
-        self.at_once = rng.random() < 0.5  # the node waits for small writes
-        self.hangs = False  # an fsync that has begun does not end
+        self.stall_s = 0.0  # How long the loop stalls when a snapshot is restored.
+        self.apply_s = 0.0  # The time to apply one entry.
+        self.at_once = rng.random() < 0.5  # Whether small writes are synchronous.
+        self.hangs = False  # While set, fsync does not return.
         self.fails = False  # the next fsync fails
 
     def mend(self) -> None:
@@ -77,7 +77,7 @@ class SimDisk:
         self._taken: list[Batch | int] = []
         self._is_busy = False
         self._closed = False
-        self.is_flushed = False  # closed in good order, with everything on the disk
+        self.is_flushed = False  # Whether it was closed cleanly with all data synced.
 
     @property
     def is_full(self) -> bool:
@@ -146,7 +146,7 @@ class SimDisk:
         self._write()
 
     def _write(self) -> None:
-        """What is written lies in the cache for a while: a power loss may tear it."""
+        """Write now and sync after a delay, during which a power loss can tear the write."""
         if self._closed:
             return
         try:
@@ -192,7 +192,7 @@ class SimDisk:
             self._tidy()
 
     def _tidy(self) -> None:
-        """Again and again while the disk is full."""
+        """Do the journal's housekeeping, and retry while the disk is full."""
         if self._closed or self._is_busy:
             return
         try:
@@ -208,7 +208,7 @@ class SimDisk:
 
 
 class SimAside:
-    """The forked child: what it writes is the state of this moment, its end comes later."""
+    """Stands in for the forked snapshot process: it writes at once, and finishes after a delay."""
 
     def __init__(self, pace: Pace) -> None:
         self._pace = pace
@@ -222,11 +222,11 @@ class SimAside:
         await asyncio.sleep(pace.draw(pace.call_s))
 
     def kill(self) -> None:
-        """The task that waits for it is cancelled by whoever calls this."""
+        """Does nothing, because the caller cancels the task that waits in `run`."""
 
 
 class SimHost:
-    """`Host` of one node from its start to its end."""
+    """The `Host` of one node process."""
 
     def __init__(self, life: Life, fabric: Fabric) -> None:
         self._life = life
@@ -248,12 +248,12 @@ class SimHost:
         return self.end
 
     def epoch(self, peer: str) -> int:
-        """Which connection with the peer is up, 0 for none."""
+        """Return the epoch of the current connection to the peer, or 0 if there is none."""
         return self.end.epoch(peer) if self.end is not None else 0
 
     @property
     def has_read_all(self) -> bool:
-        """Whatever arrived so far was handled."""
+        """Whether the node has handled all messages that have arrived."""
         return self.end is None or not self.end.inbox
 
     def open_disk(
@@ -279,7 +279,7 @@ class SimHost:
         return result
 
     def drop(self) -> None:
-        """What the end of a process closes."""
+        """Close the connections and files, as the exit of a process does."""
         if self.end is not None:
             self.end.abort()
         if self.disk is not None:

@@ -1,20 +1,20 @@
-"""What Raft promises, checked from outside after every callback of every node (I1 to I8).
+"""Checks Raft's safety invariants from outside, after every callback of every node.
 
-I1  one leader a term, elected by distinct voters that are a majority of its configuration
-I2  what one node has committed no other sees otherwise; a majority of disks holds it
-I3  a leader has everything that was committed before its term
-I4  what was acknowledged is committed, what was refused never is, every proposal ends once
-I5  term, commit index and applied index never go back; a restart misses nothing that was said
-I6  no vote and no acknowledgement leaves before the disk holds it, and none is taken back
-I7  equal index and term mean equal logs before them
-I8  a node votes once a term, over all its restarts
+I1  A term has one leader, elected by a majority of distinct voters of its configuration.
+I2  Nodes never disagree about a committed entry, and a majority of the disks holds it.
+I3  A leader has every entry that was committed before its term.
+I4  An acknowledged proposal is committed, a refused one never is, and each ends exactly once.
+I5  Term, commit index and applied index never decrease. A restart loses nothing that was promised.
+I6  A vote or acknowledgement is sent only after it is on disk, and is never retracted.
+I7  If two logs have an entry with the same index and term, they are equal up to that entry.
+I8  A node votes once per term, even across restarts.
 
-Permitted: a lone node may lead the same term twice, if a power loss takes that term from its disk
-before anybody was told of anything.
+One exception is allowed: a single node may lead the same term twice, if a power loss erases that
+term from its disk before the node has acknowledged anything.
 
-Keeps of each node what it last saw (`Shadow`), so a look costs only what changed. The ideas are
-those of the Raft paper's figure 3; where this adapter promises more, that is checked as well: what
-a leader counts is on the follower's disk, and nothing is said that a loss of power could unsay.
+A `Shadow` keeps each node's last observed state, so a check examines only what changed. The
+invariants follow figure 3 of the Raft paper. Two further guarantees are checked: entries that a
+leader counts are on the follower's disk, and no message claims what a power loss could undo.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ if TYPE_CHECKING:
     from chaos.sim.raft.world import World
 
 STICKY_S = 0.25  # a little less than the shortest election timeout
-PROMISE_S = 3.0  # so long at most, a vote follows the granted pre-vote
+PROMISE_S = 3.0  # The longest time between a granted pre-vote and the vote.
 Entry = tuple[int, bytes]  # term, bytes
 Vote = tuple[int, int, str | None]  # log generation, term, voted for
 
 
 class Shadow:
-    """A node as it was when last looked at; outlives the node's death."""
+    """The last observed state of a node. It persists across the node's restarts."""
 
     def __init__(self, node_id: str) -> None:
         self.id = node_id
@@ -58,11 +58,11 @@ class Shadow:
         self.durable = 1
         self.votes: deque[Vote] = deque([(0, 0, None)])  # the first is the newest durable one
         self.spoken_term = 0
-        self.promise = (0, 0, 0)  # in which term, index, term of the entry
+        self.promise = (0, 0, 0)  # Last acknowledgement: (term, index, entry's term).
         self.counted: dict[str, int] = {}
-        self.heard = -1e9  # when its leader spoke, by its own clock
-        self.heard_before = -1e9  # as of the look before
-        self.voters: tuple[str, ...] = ()  # as it knows them
+        self.heard = -1e9  # The last contact with the leader, by the node's clock.
+        self.heard_before = -1e9  # `heard` at the previous check.
+        self.voters: tuple[str, ...] = ()  # In the node's own configuration.
 
     @property
     def last(self) -> int:
@@ -77,7 +77,7 @@ class Shadow:
         return self.terms[position] if 0 <= position < len(self.terms) else None
 
     def note_vote(self, probe: Probe) -> None:
-        """Keeps what is on its way to the disk, and the newest that has arrived there."""
+        """Track the newest durable vote, and the votes that are not yet durable."""
         term, vote = probe.state_key()[:2]
         if self.votes[-1][1:] != (term, vote):
             self.votes.append((probe.vote_generation, term, vote))
@@ -85,7 +85,7 @@ class Shadow:
             self.votes.popleft()
 
     def holds(self, index: int, term: int) -> bool:
-        """On disk; what is behind a snapshot was committed, and is compared elsewhere."""
+        """Whether the disk holds this entry. Compacted entries count, and are checked elsewhere."""
         if index > self.durable:
             return False
         return index < self.first or self.term_at(index) == term
@@ -99,10 +99,10 @@ class Invariants:
         self.protocol_checks = ProtocolChecks(world, self.shadows)
         self.leaders: dict[int, tuple[str, Life]] = {}
         self.committed: dict[int, Entry] = {}
-        self.committed_in: list[tuple[int, int]] = []  # (term of who committed, highest index)
+        self.committed_in: list[tuple[int, int]] = []  # (committing node's term, highest index)
         self.top = 1  # highest committed index
         self.members = self.voters = members  # by the newest committed configuration
-        self._known: dict[tuple[int, int], tuple[int, bytes]] = {}  # (index, term): before, bytes
+        self._known: dict[tuple[int, int], tuple[int, bytes]] = {}  # -> previous term, bytes
         self._votes: dict[tuple[str, int], str] = {}
         self._voters: dict[tuple[str, int, int], dict[str, None]] = {}  # candidate, life, term
         self._would_vote: dict[tuple[str, int, int], dict[str, None]] = {}  # candidate, life, round
@@ -115,7 +115,7 @@ class Invariants:
     def _fail(self, reason: str) -> None:
         self._world.fail(reason)
 
-    # What leaves a node --------------------------------------------------------------------
+    # Messages ------------------------------------------------------------------------------
 
     def on_sent(self, life: Life, peer: str, message: Message) -> None:
         self.protocol_checks.on_sent(life, peer, message)
@@ -138,14 +138,14 @@ class Invariants:
             self._needed(life)
 
     def on_taken(self, life: Life, peer: str, epoch: int, message: Message) -> None:
-        """A vote counts when it arrives."""
+        """Record a received message. A vote counts only when it arrives."""
         self.protocol_checks.on_taken(life, peer, epoch, message)
         if isinstance(message, VoteReply):
             key = (life.id, life.node.lives, message.term)
             self._voters.setdefault(key, {})[peer] = None
 
     def _check_promise(self, life: Life, message: AppendReply) -> None:
-        """I6: an acknowledgement is about what the disk holds, at the moment it leaves."""
+        """I6: an acknowledgement covers only entries that are on disk when it is sent."""
         probe, index = life.probe, message.next_index - 1
         shadow = self.shadows[life.id]
         if probe is None:
@@ -158,7 +158,7 @@ class Invariants:
             shadow.promise = (message.term, index, term)
 
     def _check_said(self, life: Life, term: int) -> None:
-        """A term that was spoken of must survive."""
+        """Check that the term of an outgoing message is already on disk."""
         shadow = self.shadows[life.id]
         if life.probe is not None:
             shadow.note_vote(life.probe)
@@ -167,7 +167,7 @@ class Invariants:
         shadow.spoken_term = max(shadow.spoken_term, term)
 
     def _vote(self, life: Life, term: int, candidate: str) -> None:
-        """I8: one vote a term, over all incarnations."""
+        """I8: a node votes once per term, even across restarts."""
         known = self._votes.setdefault((life.id, term), candidate)
         if known != candidate:
             self._fail(f"{life.id} votes for {known} and {candidate} in term {term}")
@@ -179,7 +179,7 @@ class Invariants:
         friends[voter] = None
 
     def _check_campaign(self, life: Life, message: RequestVote) -> None:
-        """Nobody disturbs with a campaign that a majority would not have granted."""
+        """Check that a node starts an election only after a majority granted its pre-vote."""
         if message.transfer or life.probe is None:
             return
         key = (life.id, life.node.lives)
@@ -193,15 +193,16 @@ class Invariants:
             self._fail(f"{life.id} campaigns in term {message.term}, which nobody asked for")
 
     def _needed(self, life: Life) -> int:
-        """Friends that win a round. The request may wait for the disk while a member comes or goes,
-        and earlier rounds of this life were won among fewer, perhaps."""
+        """Return the fewest pre-votes from peers that this process has needed to win a round. The
+        membership may have changed since that round, for example while a request waited for fsync.
+        """
         key = (life.id, life.node.lives)
         now = len(life.probe.voters) // 2 if life.probe is not None else 0
         needed = self._fewest[key] = min(now, self._fewest.get(key, now))
         return needed
 
     def stopped(self, life: Life) -> None:
-        """A node that was asked to end leaves its whole log on the disk, unless that was full."""
+        """Record that a clean shutdown made the whole log durable, unless the disk was full."""
         probe, disk = life.probe, life.host.disk
         if probe is None or disk is None or not disk.is_flushed:
             return
@@ -210,10 +211,10 @@ class Invariants:
         shadow.votes = deque([shadow.votes[-1]])
 
     def forget(self, node_id: str) -> None:
-        """Its disk was lost, and the cluster has let it in again as a new member."""
+        """Reset the shadow of a node that lost its disk and rejoined as a new member."""
         self.shadows[node_id] = Shadow(node_id)
 
-    # A look at a node ----------------------------------------------------------------------
+    # Node state ----------------------------------------------------------------------------
 
     def look(self, life: Life) -> None:
         probe = life.probe
@@ -250,7 +251,7 @@ class Invariants:
             self._committed(life, shadow, probe, before[3] if before else 1, mark[3])
 
     def _recovered(self, life: Life, shadow: Shadow, probe: Probe) -> None:
-        """Everything that was durable, or was said, is still there after a restart."""
+        """Check that a restart preserved everything that was durable or promised to others."""
         term, vote = probe.state_key()[:2]
         _, durable_term, durable_vote = shadow.votes[0]
         said = max(durable_term, shadow.spoken_term)
@@ -275,8 +276,8 @@ class Invariants:
         shadow.heard = shadow.heard_before = -1e9
 
     def _forget_unsaid(self, term: int, last: int) -> None:
-        """A lone node leads before its disk knows; what a loss of power then takes from it, nobody
-        was told of, and the same term and indexes are given once more."""
+        """Forget the terms and entries that a single node lost. It leads before its term is on
+        disk, so after a power loss it may reuse terms and indexes that it never acknowledged."""
         self.leaders = {led: by for led, by in self.leaders.items() if led <= term}
         self._known = {key: entry for key, entry in self._known.items() if key[0] <= last}
 
@@ -287,7 +288,7 @@ class Invariants:
             shadow.first += drop
 
     def _compare_log(self, life: Life, shadow: Shadow, probe: Probe) -> None:
-        """Finds what was cut and what was added; I7: equal index and term mean equal logs."""
+        """Find the truncated and appended entries, and check I7 (log matching)."""
         first, last = probe.first_index, probe.last_index
         same = min(shadow.last, last)
         while same >= max(first, shadow.first) and probe.term_at(same) != shadow.term_at(same):
@@ -313,7 +314,7 @@ class Invariants:
                 self.protocol_checks.check_change(life, probe, index, configuration)
 
     def _check_cut(self, life: Life, shadow: Shadow, probe: Probe, keeps: int) -> None:
-        """In the term in which it acknowledged an entry, no follower gives it up."""
+        """Check that a follower does not drop an entry in the term in which it acknowledged it."""
         in_term, index, term = shadow.promise
         if keeps >= index or probe.first_index >= index or probe.term_at(index) == term:
             return
@@ -322,7 +323,7 @@ class Invariants:
         shadow.promise = (in_term, keeps, shadow.term_at(keeps) or 0)
 
     def _check_monotone(self, life: Life, before: StateKey | None, mark: StateKey) -> None:
-        """I5."""
+        """I5: term, commit index and applied index never decrease."""
         if mark[3] > max(mark[5], 1):
             self._fail(f"{life.id} commits {mark[3]}, its log ends at {mark[5]}")
         if mark[4] > mark[3]:
@@ -338,11 +339,11 @@ class Invariants:
     def _check_calm(
         self, life: Life, shadow: Shadow, probe: Probe, before: StateKey | None, mark: StateKey
     ) -> None:
-        """Nobody votes against a leader that it heard a moment ago, unless that was arranged."""
+        """Check that a node with a live leader grants no vote, except by pre-vote or transfer."""
         candidate = mark[1]
         if before is None or mark[:2] == before[:2] or candidate in (None, life.id):
             return
-        # A connection that closed says more than what was heard over it before.
+        # A closed connection to the leader cancels the earlier contact.
         silent_s = life.clock.monotonic() - min(shadow.heard_before, shadow.heard)
         whom = (str(candidate), mark[0])
         granted_s = self._world.loop.time() - self._granted_at.get((life.id, *whom), -9.0)
@@ -363,7 +364,7 @@ class Invariants:
         elif probe.state_key()[3] > before[3] and probe.term_at(probe.state_key()[3]) != term:
             self._fail(f"{life.id} leads term {term} and commits an entry of an earlier one")
         for peer in [peer for peer in shadow.counted if peer not in probe.voters]:
-            del shadow.counted[peer]  # it left; whoever comes back has another disk
+            del shadow.counted[peer]  # The peer left, and would return with a new disk.
         for peer in probe.voters:
             if peer == life.id:
                 continue
@@ -406,7 +407,7 @@ class Invariants:
     # Commits -------------------------------------------------------------------------------
 
     def _committed(self, life: Life, shadow: Shadow, probe: Probe, low: int, high: int) -> None:
-        """I2: what one node has committed, no other ever sees otherwise."""
+        """I2: nodes never disagree about a committed entry."""
         voters = probe.voters
         for index in range(max(low + 1, probe.first_index + 1), high + 1):
             content, _, term = probe.entry_at(index)
@@ -417,7 +418,7 @@ class Invariants:
                 configuration = config_of(content)
                 if configuration is not None:
                     self.members, self.voters = configuration.ids, configuration.voters
-                    voters = self.voters  # the next change is proposed after this one's commit only
+                    voters = self.voters  # The next change is proposed only after this commit.
                     self._world.trace(f"members {configuration.members}")
                 self._world.entry_committed(index, content)
             elif known[0] != term or known[1] != content:
@@ -430,7 +431,7 @@ class Invariants:
     def _first_to_commit(
         self, life: Life, shadow: Shadow, voters: Collection[str], high: int
     ) -> None:
-        """Whoever commits first has a majority of the voters' disks behind it."""
+        """Check that a newly committed entry is on the disks of a majority of the voters."""
         term = self.committed[high][0]
         if self.committed_in and self.committed_in[-1][0] == shadow.term:
             self.committed_in.pop()

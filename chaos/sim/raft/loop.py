@@ -1,7 +1,7 @@
-"""A virtual loop on which a node can stand still while the world goes on.
+"""A virtual-time event loop that can pause one node while the others keep running.
 
-Whatever a node schedules runs in a context that names it, so a paused node's callbacks gather and
-run late, in order, and the world is told after each one that something may have changed.
+A node's callbacks run in a context that identifies the node. While the node is paused, they are
+held back, and later run in order. The simulation is notified after each, so it can run its checks.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ class Clock(Protocol):
 
     began_s: float
     rate: float
-    spent_s: float  # so much work is done already that takes place in this very moment
+    spent_s: float  # Time used by the current callback, which the loop has not yet advanced by.
 
 
 class Being(Protocol):
-    """What callbacks belong to: one node from its start to its end."""
+    """The owner of callbacks: one node process."""
 
     frozen: list[asyncio.Handle] | None  # gathers callbacks during a pause
 
     def moved(self) -> None:
-        """A callback ran."""
+        """Called after each of the node's callbacks."""
 
     @property
     def clock(self) -> Clock:
@@ -65,7 +65,7 @@ class _Timer(_Aware, asyncio.TimerHandle):
 
 
 class NodeLoop(VirtualLoop):
-    """Reaches into BaseEventLoop's two queues: asyncio has no hook for making handles."""
+    """Uses BaseEventLoop's two private queues, because asyncio has no hook to create handles."""
 
     _ready: Any
     _scheduled: list[asyncio.TimerHandle]
@@ -86,6 +86,6 @@ class NodeLoop(VirtualLoop):
         return timer
 
     def thaw(self, being: Being) -> None:
-        """The pause is over: everything that was held back runs, in the order of its arrival."""
+        """End a pause, and run the held callbacks in their original order."""
         held, being.frozen = being.frozen or [], None
         self._ready.extend(handle for handle in held if not handle.cancelled())

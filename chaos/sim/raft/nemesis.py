@@ -1,7 +1,7 @@
-"""What goes wrong, one small fault at a time; a seed enables a random few of them (swarm testing).
+"""Injects single faults. Each seed enables a random subset of the fault types (swarm testing).
 
-Each fault undoes itself after a while. Longer plots, which need several faults in a certain order,
-are in `scripts`.
+Each fault is reverted after a while. Scenarios that need several faults in a certain order are in
+`scripts`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Nemesis:
         }
 
     def choose_swarm(self) -> list[str]:
-        """Some seeds see everything, most only a few kinds, so that those get room to interact."""
+        """Choose this seed's fault types. Most seeds get only a few, so that those interact."""
         names = list(self.faults)
         share = self.rng.choice((0.2, 0.4, 0.4, 0.7, 1.0))
         return [name for name in names if self.rng.random() < share]
@@ -68,7 +68,7 @@ class Nemesis:
                 self.faults[name][1]()
 
     def mend(self) -> None:
-        """Peace: everything that was broken works again, at once."""
+        """End all faults immediately, and restart the nodes that are down."""
         self.stopped = True
         for timer in self._undo:
             timer.cancel()
@@ -87,7 +87,7 @@ class Nemesis:
         self._undo.append(self.world.loop.call_later(self.rng.uniform(low_s, high_s), work, *what))
 
     def leader(self) -> Machine | None:
-        """Whoever leads the highest term."""
+        """Return the machine of the leader with the highest term."""
         lives = [life for life in self.world.lives() if life.raft.epoch]
         return max(lives, key=lambda life: life.raft.epoch).node if lives else None
 
@@ -212,14 +212,14 @@ class Nemesis:
                 self.fabric.reset(link)
 
     def storm(self) -> None:
-        """Latency goes up for everybody, frames come twice, resets leave frames behind."""
+        """For a while, add latency spikes, duplicate frames, and deliver frames after resets."""
         fabric = self.fabric
         fabric.spike_p, fabric.late_p = self.rng.choice((0.02, 0.2)), 0.5
         fabric.repeat_p = self.rng.choice((0.0, 0.05))
         self.later(0.5, 3.0, self.clear_up)
 
     def clear_up(self) -> None:
-        """The weather is as the seed has it."""
+        """Restore the seed's normal network conditions."""
         self.fabric.spike_p, self.fabric.repeat_p, self.fabric.late_p = self.world.weather
 
     # Disks and time ------------------------------------------------------------------------
@@ -238,7 +238,7 @@ class Nemesis:
             self.later(0.5, 3.0, setattr, machine.pace, "fsync_s", before)
 
     def fill_disk(self) -> None:
-        """Of one node or of all: nothing fits any more but what space was taken for."""
+        """Leave almost no free space on the disk of one node or of all nodes, for a while."""
         everybody = list(self.world.machines.values())
         machines = everybody if self.rng.random() < 0.3 else [self.any_up()]
         for machine in machines:

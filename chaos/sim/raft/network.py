@@ -1,8 +1,8 @@
-"""Connections between simulated nodes: frames in order, late, held back, or lost with their link.
+"""The simulated network between nodes, which delays, holds back and drops frames.
 
-A link is what TCP gives: each direction keeps its order; a cut direction holds what was sent until
-it heals (a stalled TCP connection delivers late, not never); a reset loses what is in flight, and
-each side learns of it in its own time. Frames are encoded and decoded by the product's own code.
+A link behaves like TCP. Each direction preserves order. A cut direction holds its frames until it
+heals, like a stalled connection. A reset loses the frames in flight, and each side notices it after
+its own delay. Frames are encoded and decoded by the product's code.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 REDIAL_S = (0.01, 0.25)
 LEARN_OF_RESET_S = 0.05
 INTRODUCE_S = 0.5
-WRITABLE_BYTES = 32 << 10  # scaled down with everything else, so that windows do close
+WRITABLE_BYTES = 32 << 10  # Scaled down like all other sizes, so that send buffers do fill.
 
 
 class Watcher(Protocol):
-    """Sees what leaves a node: a promise counts from then on, whether it arrives or not. And what
-    arrives, by the connection (`epoch`) it came on."""
+    """Observes sent and received messages. A promise counts from when it is sent, even if it never
+    arrives. `epoch` identifies the connection on which a message arrived."""
 
     def on_sent(self, life: Life, peer: str, message: Message) -> None: ...
     def on_taken(self, life: Life, peer: str, epoch: int, message: Message) -> None: ...
@@ -89,13 +89,13 @@ class Pipe:
         was_writable = self.bytes_waiting < WRITABLE_BYTES
         self.bytes_waiting -= len(frame)
         if not was_writable and self.bytes_waiting < WRITABLE_BYTES:
-            context = self.source.life.context  # not the one who reads here
+            context = self.source.life.context  # Wake the sender in its own context.
             self.link.fabric.loop.call_soon(self.source.wake, context=context)
         self.target.take(self.link, frame)
 
 
 class Link:
-    """A connection; its ends have their own epochs, and their own moments of birth and death."""
+    """A connection. Each end has its own epoch, and sees it open and close at its own time."""
 
     def __init__(self, fabric: Fabric, first: End, second: End) -> None:
         self.fabric = fabric
@@ -103,7 +103,7 @@ class Link:
         self.pipes = {first.life.id: Pipe(self, first, second)}
         self.pipes[second.life.id] = Pipe(self, second, first)
         self.epochs: dict[str, int] = {}  # by node id; missing: not up there yet
-        self.lives = {end.life.id: end.own_life for end in self.ends}  # as said on this link
+        self.lives = {end.life.id: end.own_life for end in self.ends}  # As announced here.
         self.gone = False
 
     def other(self, end: End) -> End:
@@ -111,7 +111,7 @@ class Link:
 
 
 class End:
-    """`HostNetwork` of one node from its start to its end."""
+    """The `HostNetwork` of one node process."""
 
     def __init__(
         self, fabric: Fabric, life: Life, wake: Callable[[], None], meta: dict[str, str]
@@ -135,10 +135,10 @@ class End:
         self.note: Callable[[Received], bool] = lambda event: False
         self.arrived = wake
 
-    # What consensus asks -----------------------------------------------------------------------
+    # Called by consensus -----------------------------------------------------------------------
 
     def bind(self) -> None:
-        """Every simulated node has its port to itself."""
+        """Does nothing, because simulated ports never conflict."""
 
     def release(self) -> None:
         self.is_open = False
@@ -148,7 +148,7 @@ class End:
         self.folder_id = folder_id
 
     async def introduce(self) -> bytes:
-        """Some member that can be reached tells the cluster's id."""
+        """Wait for a reachable node, and return the cluster id that it knows."""
         while not (cluster_id := self._fabric.cluster_id(self.life.id)):  # noqa: ASYNC110
             await asyncio.sleep(INTRODUCE_S)
         return cluster_id
@@ -195,7 +195,7 @@ class End:
         return link.lives[peer] if link is not None else None
 
     def announce_incarnation(self, life: str) -> None:
-        """Everybody it is connected with hears of it in order with all that it says."""
+        """Announce the incarnation to all connected peers, in order with other messages."""
         if life == self.own_life:
             return
         self.own_life = life
@@ -208,13 +208,13 @@ class End:
         )
 
     def set_peers(self, peers: tuple[str, ...]) -> None:
-        """Everybody is connected with everybody here; who is refused decides `reason_to_refuse`."""
+        """Drop the links that `reason_to_refuse` rejects. All simulated nodes dial each other."""
         for link in list(self._links.values()):
             if not self._judge(link):
                 self.down(link)
 
     def _judge(self, link: Link) -> bool:
-        """As `Mesh.rejection_reason`: some are told why they are refused."""
+        """Return whether the peer is accepted, and else refuse it as `Mesh` does."""
         other = link.other(self)
         reason = self.reason_to_refuse(other.life.id, other.folder_id, link.lives[other.life.id])
         if reason:
@@ -233,20 +233,20 @@ class End:
         heard = self._heard.get(peer)
         return None if heard is None else round((self._fabric.loop.time() - heard) * 1000, 1)
 
-    # What happens to it, in the node's own context ---------------------------------------------
+    # Network events, which run in the node's context -------------------------------------------
 
     def wake(self) -> None:
         if self.is_open:
             self._wake()
 
     def up(self, link: Link) -> None:
-        """As `Mesh.link_up`: a link that is still thought to be alive is replaced."""
+        """Bring a link up. Like `Mesh.link_up`, this replaces an existing link to the peer."""
         peer = link.other(self).life.id
         if not self.is_open or link.gone or not self._judge(link):
             return
         old = self._links.get(peer)
         if old is link:
-            return  # its first bytes were faster than the end of the handshake
+            return  # Its first frame arrived before the handshake ended.
         if old is not None:
             self.down(old)
             self._fabric.reset(old)
@@ -267,7 +267,7 @@ class End:
             self.wake()
 
     def take(self, link: Link, frame: bytes) -> None:
-        """A frame came; one of a link that was replaced is still named by its own epoch."""
+        """Receive a frame. A frame from a replaced link keeps that link's epoch."""
         if not self.is_open:
             return
         peer = link.other(self).life.id
@@ -294,7 +294,7 @@ class End:
 
 
 class Fabric:
-    """All links, what is cut, and how slow it is."""
+    """The whole network: its links, partitions and latencies."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: Random, watcher: Watcher) -> None:
         self.loop = loop
@@ -307,7 +307,7 @@ class Fabric:
         self.spike_p = 0.0
         self.spike_s = 0.3
         self.repeat_p = 0.0
-        self.late_p = 0.0  # what a reset leaves in flight still arrives
+        self.late_p = 0.0  # Probability that frames in flight survive a reset.
 
     # Delays ------------------------------------------------------------------------------------
 
@@ -319,10 +319,10 @@ class Fabric:
     def repeats(self) -> bool:
         return bool(self.repeat_p) and self._rng.random() < self.repeat_p
 
-    # Life --------------------------------------------------------------------------------------
+    # Connections -------------------------------------------------------------------------------
 
     def cluster_id(self, asker: str) -> bytes:
-        """As one of the nodes that `asker` can reach knows it."""
+        """Return the cluster id from a node that `asker` can reach, or b"" if there is none."""
         for node_id, end in self._ends.items():
             if not self.cuts.get((asker, node_id)) and not self.cuts.get((node_id, asker)):
                 return end.cluster_id
@@ -335,7 +335,7 @@ class Fabric:
                 self._dial_later(end.life.id, other.life.id)
 
     def leave(self, end: End) -> None:
-        """The process ends: its sockets close, so the others learn of it soon."""
+        """Close the sockets of a process that exits. Its peers notice soon."""
         if self._ends.get(end.life.id) is end:
             del self._ends[end.life.id]
         for link in list(self._links.values()):
@@ -354,14 +354,14 @@ class Fabric:
             self._dial_later(first, second)
             return
         link = self._links[key] = Link(self, one, two)
-        # The listener knows first; the dialer with the listener's hello.
+        # The link is up at the listener first, and at the dialer when the listener's hello arrives.
         self.loop.call_later(self.latency_s(first, second), two.up, link, context=two.life.context)
         delay_s = self.latency_s(first, second) + self.latency_s(second, first)
         self.loop.call_later(delay_s, one.up, link, context=one.life.context)
 
     def reset(self, link: Link, *, tell: bool = True) -> None:
-        """The link is over. What is in flight is lost, or arrives before its end is known; with
-        `tell` False (a host without power) nobody says so until a new link takes its place."""
+        """Close a link. Frames in flight are lost, or with probability `late_p` still arrive. With
+        `tell` False (a power loss), the surviving end notices only after up to three seconds."""
         if link.gone:
             return
         link.gone = True
@@ -403,7 +403,7 @@ class Fabric:
         return bool(self.cuts) and pipe.direction in self.cuts
 
     def cut(self, source: str, target: str) -> None:
-        """From now on everything this way waits."""
+        """Hold all frames from `source` to `target` until `heal` is called."""
         self.cuts[source, target] = self.cuts.get((source, target), 0) + 1
 
     def heal(self, source: str, target: str) -> None:
@@ -422,7 +422,7 @@ class Fabric:
             self.heal(source, target)
 
     def forge(self, source: str, target: str, message: Message) -> None:
-        """Something arrives that the source never said, if the two are connected."""
+        """Deliver a message that `source` never sent, if the two nodes are connected."""
         link = self._links.get((min(source, target), max(source, target)))
         if link is not None and not link.gone:
             link.pipes[source].push(encode_frame(message, EMPTY))

@@ -1,6 +1,6 @@
-"""A simulated machine and the node that runs on it: real consensus over the real replicated state.
+"""A simulated machine and its node, which runs the real consensus code and state machine.
 
-The machine (clock, disk, pace) outlives its nodes; a `Life` is one node from its start to its end.
+A `Machine` (clock, disk, latencies) persists across restarts. A `Life` is one node process.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TIMER_S = (0.01, 0.02, 0.04)
 
 
 class Machine:
-    """One host: what survives its node."""
+    """One host, with everything that survives a restart of its node."""
 
     def __init__(self, world: World, config: ConsensusConfig) -> None:
         self.world = world
@@ -44,9 +44,9 @@ class Machine:
         self.config = config
         self.life: Life | None = None
         self.lives = 0
-        self.is_used = not config.join  # a spare waits until somebody wants it
-        self.is_retired = False  # it was a member, and never will be again
-        self.excused = False  # the next fatal error was ordered
+        self.is_used = not config.join  # A spare starts only when it is needed.
+        self.is_retired = False  # A former member that never returns.
+        self.excused = False  # The next fatal error is expected.
         self.rot: list[Callable[[], None]] = []  # each repairs one damaged byte
         self.storage.named = self._named
 
@@ -70,20 +70,20 @@ class Machine:
         self.kill()
 
     def kill(self) -> None:
-        """kill -9: what was written is in the page cache, and stays."""
+        """Kill the node as with kill -9. Written data survives in the page cache."""
         life, self.life = self.life, None
         if life is not None:
             self.world.trace(f"{self.name} is killed")
             life.end()
 
     def stop(self) -> None:
-        """Asked to end, as by SIGTERM: what its log holds is on the disk then."""
+        """Stop the node gracefully, as with SIGTERM, which flushes its log to disk."""
         if self.life is not None and self.life.is_started:
             self.world.trace(f"{self.name} is asked to stop")
             self.life.stop()
 
     def has_stopped(self, life: Life) -> None:
-        """The process has ended by itself; sometimes the power goes at the next moment."""
+        """Handle a graceful exit: sometimes cut the power right after it, then restart."""
         if self.life is not life:
             return
         rng = self.world.rng
@@ -96,7 +96,7 @@ class Machine:
         self.world.loop.call_later(rng.uniform(0.05, 1.5), self.start, context=NOBODY)
 
     def power_off(self) -> None:
-        """What was not synced may be lost, in parts; nobody is told that the node is gone."""
+        """Cut the power. Any unsynced data may be lost, and peers are not notified."""
         life, self.life = self.life, None
         if life is not None:
             self.world.fabric.power_off(self.id)
@@ -104,7 +104,7 @@ class Machine:
         self.world.lose_power(self)
 
     def replace_disk(self) -> None:
-        """An empty one, in place of what was lost."""
+        """Replace the disk with an empty one."""
         self.storage = self.world.open_storage(self.id)
         self.storage.named = self._named
         self.rot.clear()
@@ -123,14 +123,14 @@ class Machine:
             self.life.thaw()
 
     def damage(self, path: Path) -> None:
-        """A bit flips at rest, in a byte that the file needs."""
+        """Flip a random bit in a part of the file where corruption must be detected."""
         self.world.has_damage = True
         position = self.world.rng.choice(needed_bytes(self.storage, path))
         self.world.trace(f"{self.name}: {path.name} is damaged at byte {position}")
         self.rot.append(self.storage.rot(path, position, self.world.rng.randrange(8)))
 
     def restore_files(self) -> None:
-        """What an operator does who has a backup."""
+        """Repair the damaged bytes, as an operator with a backup would."""
         for repair in self.rot:
             repair()
         self.rot.clear()
@@ -141,7 +141,7 @@ class Machine:
 
 
 class Busy(RaftState):
-    """The shipped state on a machine that may be slow, and that chokes on what is poisoned."""
+    """The real `RaftState`, but applying can be slow, and raises on a poisoned entry."""
 
     def apply_in_steps(self, entry: bytes, index: int) -> Steps[object]:
         life = BEING.get()
@@ -207,18 +207,18 @@ class Life:
         self.node.world.loop.call_soon(self.node.has_stopped, self, context=NOBODY)
 
     def end(self) -> None:
-        """The process is gone, whatever it was doing."""
+        """End the process abruptly."""
         self.moved()
         self.node.clock.spent_s = 0.0
-        self.node.world.loop.thaw(self)  # so that its tasks can come to their ends
+        self.node.world.loop.thaw(self)  # So that its tasks can finish.
         self.is_over = True
         self._start.cancel()
         self.context.run(self.consensus.abort)
-        if self._finish is not None:  # then it was about to end, and does not do the rest
+        if self._finish is not None:  # Abort the graceful shutdown in progress.
             self._finish.cancel()
             self.context.run(self.host.drop)
 
-    # What the loop asks ------------------------------------------------------------------------
+    # Called by the loop ------------------------------------------------------------------------
 
     def moved(self) -> None:
         if self.is_over:
@@ -229,14 +229,14 @@ class Life:
         if self.node.clock.spent_s and not self.is_busy:
             self._work_off()
 
-    # Time that a node has no time for anything else -----------------------------------------------
+    # Simulated CPU time ---------------------------------------------------------------------------
 
     def spend(self, seconds: float) -> None:
-        """The callback that runs now takes so much longer."""
+        """Add simulated CPU time to the current callback."""
         self.node.clock.spent_s += seconds
 
     def _work_off(self) -> None:
-        """The world goes on until it is as late as the node believes."""
+        """Freeze the node until the loop's time has caught up with the CPU time that it spent."""
         self.node.world.resource_checks.turn_took(self, self.node.clock.spent_s)
         self.is_busy = True
         self.freeze()
@@ -256,7 +256,7 @@ class Life:
         if not self.is_paused and not self.is_busy:
             self.node.world.loop.thaw(self)
 
-    # What happens inside -----------------------------------------------------------------------
+    # Listeners ---------------------------------------------------------------------------------
 
     def _applied(self, effects: Effects, index: int) -> None:
         self.node.world.digests.applied(self, index, self.raft.state.digest)

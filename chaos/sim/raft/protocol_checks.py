@@ -1,7 +1,7 @@
-"""What a node owes to those it talks with, judged by what arrives at it and what leaves it.
+"""Checks each node's protocol rules by observing the messages that it receives and sends.
 
-Hardly one of these promises keeps the log right by itself, and most mistakes are made good by
-another rule. So nothing global breaks at once when one is broken, and each is watched by itself.
+Few of these rules are needed for safety on their own, and another rule masks most violations. The
+global invariants would therefore not notice, so each rule is checked directly.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ if TYPE_CHECKING:
     from cluster.consensus.inspection_for_tests import Probe
 
 REST_S = 0.25  # a little less than the shortest election timeout
-NEARLY_ENTRIES = 300  # who lacks no more than so many entries may vote
+NEARLY_ENTRIES = 300  # A new member may get its vote when it lags by at most this many entries.
 OLD_TERM_SENDERS = (Append, RequestVote, SnapshotChunk)
 Question = tuple[str, int, int]  # kind, term, number
 
 
 class Manners:
-    """One life of a node: what it was asked and told, and has not acted on yet."""
+    """The messages that one node process has received and not yet acted on."""
 
     def __init__(self, life: Life) -> None:
         self.life = life
-        self.asked: dict[tuple[str, Question], int] = {}  # by whom, what: over which connection
-        self.owes: dict[str, tuple[int, int]] = {}  # to whom: connection, the old term it spoke in
-        self.told: dict[str, tuple[int, int]] = {}  # by whom: connection, a higher term
+        self.asked: dict[tuple[str, Question], int] = {}  # (peer, request) -> connection
+        self.owes: dict[str, tuple[int, int]] = {}  # peer -> (connection, peer's stale term)
+        self.told: dict[str, tuple[int, int]] = {}  # peer -> (connection, higher term)
         self.led_at = -1e9  # when it was last seen leading, on its own clock
-        self.followed_at = -1e9  # when it last heard a leader; a closed connection changes nothing
+        self.followed_at = -1e9  # Last contact with a leader; kept when a connection closes.
         self.sent: dict[tuple[str, int, int], int] = {}  # peer, connection, term: the last entry
         self.rounds: dict[tuple[str, int, int], tuple[int, int]] = {}  # lowest reset, how many
 
@@ -63,7 +63,7 @@ class ProtocolChecks:
             manners = self._manners[life.id] = Manners(life)
         return manners
 
-    # What arrives ----------------------------------------------------------------------------
+    # Received messages -----------------------------------------------------------------------
 
     def on_taken(self, life: Life, peer: str, epoch: int, message: Message) -> None:
         manners, probe = self._of(life), life.probe
@@ -81,7 +81,7 @@ class ProtocolChecks:
             self._count_round(manners, (peer, epoch, term), message.next_index)
 
     def _count_round(self, manners: Manners, who: tuple[str, int, int], reset_to: int) -> None:
-        """A follower whose log differs is asked once per term of its log, not once per entry."""
+        """Check that finding where a follower's log diverges takes about one round per term."""
         lowest, count = manners.rounds.get(who, (1 << 60, 0))
         if reset_to >= lowest:
             return
@@ -93,7 +93,7 @@ class ProtocolChecks:
                 f" differs, which has {terms} terms"
             )
 
-    # What leaves -----------------------------------------------------------------------------
+    # Sent messages ---------------------------------------------------------------------------
 
     def on_sent(self, life: Life, peer: str, message: Message) -> None:
         manners = self._of(life)
@@ -114,7 +114,7 @@ class ProtocolChecks:
             self._check_once(manners, peer, message)
 
     def _check_once(self, manners: Manners, peer: str, message: Append) -> None:
-        """A3: over one connection nothing is sent again, unless the follower asks for it."""
+        """A3: entries are not resent on one connection, unless the follower asks for them."""
         life = manners.life
         stream = (peer, life.host.epoch(peer), message.term)
         sent = manners.sent.get(stream, 0)
@@ -126,7 +126,7 @@ class ProtocolChecks:
         manners.sent[stream] = message.prev_index + message.count
 
     def _check_handover(self, life: Life, peer: str, message: TimeoutNow) -> None:
-        """C11: who is told to lead has everything already."""
+        """C11: the target of a leadership transfer already has the whole log."""
         probe, heir = life.probe, self._shadows[peer]
         if probe is None or heir.term > message.term:
             return
@@ -137,12 +137,12 @@ class ProtocolChecks:
             )
 
     def _check_rest(self, life: Life, manners: Manners) -> None:
-        """C2: whoever led a moment ago gives the others time to elect somebody."""
+        """C2: a former leader gives the others time to elect a leader before it campaigns."""
         rested_s = life.clock.monotonic() - manners.led_at
         if rested_s < REST_S and manners.followed_at < manners.led_at:
             self._fail(f"{life.id} wants to lead again {rested_s:.3f} s after it led")
 
-    # A look at a node ------------------------------------------------------------------------
+    # Node state ------------------------------------------------------------------------------
 
     def look(self, life: Life, probe: Probe) -> None:
         manners = self._of(life)
@@ -154,7 +154,7 @@ class ProtocolChecks:
             self._check_terms(manners, probe)
 
     def _check_terms(self, manners: Manners, probe: Probe) -> None:
-        """C3: an old term is contradicted, and a higher one adopted, by whoever hears of it."""
+        """C3: a node corrects a peer that sends a stale term, and adopts a higher term."""
         life = manners.life
         for peer, (epoch, term) in manners.told.items():
             if life.host.epoch(peer) == epoch and probe.state_key()[0] < term:
@@ -163,31 +163,32 @@ class ProtocolChecks:
                 )
         manners.told.clear()
         if probe.state_key()[6] > probe.durable_generation:
-            return  # what it says of its term may still wait for the disk
+            return  # Its reply may still be waiting for the disk.
         for peer, (epoch, term) in manners.owes.items():
             if life.host.epoch(peer) == epoch:
                 self._fail(f"{life.id} does not tell {peer} that term {term} is over")
         manners.owes.clear()
 
     def check_suffix(self, life: Life, probe: Probe) -> None:
-        """A5: a snapshot whose last entry the log holds takes the place of what is before it, and
-        of nothing behind it. A new life is another matter: what was not durable may be gone."""
+        """A5: if the log holds a snapshot's last entry, installing the snapshot keeps all later
+        entries. This does not apply across a restart, which may lose entries that were not durable.
+        """
         before, first = self._shadows[life.id], probe.first_index
         if not before.first < first == probe.last_index < before.last:
             return
         if before.term_at(first) == probe.term_at(first):
             self._fail(f"{life.id} drops {first + 1} to {before.last} for snapshot {first}")
 
-    # What a leader does ----------------------------------------------------------------------
+    # Leaders ---------------------------------------------------------------------------------
 
     def _check_ready(self, life: Life, probe: Probe) -> None:
-        """What a leader inherited is complete once an entry of its own term is applied."""
+        """Check that a leader is ready only after it has applied an entry of its own term."""
         term, applied = probe.state_key()[0], probe.state_key()[4]
         if life.consensus.is_leader_ready and probe.term_at(applied) != term:
             self._fail(f"{life.id} is ready to lead term {term} with an applied index of {applied}")
 
     def check_change(self, life: Life, probe: Probe, index: int, members: MemberList) -> None:
-        """A7: a leader changes the members as of `index`."""
+        """A7: check the preconditions of the membership change that a leader appends at `index`."""
         term, commit = probe.state_key()[0], probe.state_key()[3]
         if probe.term_at(commit) != term:
             self._fail(f"{life.id} changes the members before it commits in term {term}")
@@ -216,8 +217,8 @@ def _question(message: Message) -> Question | None:
 
 
 def _answered(message: Message) -> Question | None:
-    """Which question a message answers. That a snapshot is installed is news rather than an
-    answer: it may be told over a later connection than the chunks came on."""
+    """Return the request that a message answers. The notice that a snapshot is installed does not
+    count as an answer, because it may be sent on a later connection than the chunks used."""
     match message:
         case AppendReply():
             return ("append", message.term, message.seq)

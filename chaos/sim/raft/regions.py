@@ -72,11 +72,11 @@ class DigestsByTerm(Digests):
             self._world.fail(f"{life.id} has another state than the others at entry {index}")
 
     def look(self, life: Life) -> None:
-        """A restored state is compared at its next entry."""
+        """Does nothing, because a restored state is compared at its next entry."""
 
 
 class RegionWorld(World):
-    """One history. An operator plays a few rounds, and restores the standby after each."""
+    """One run. An operator performs a few rounds, and restores the standby after each."""
 
     regions: ClassVar[dict[str, tuple[str, ...]]] = REGIONS
 
@@ -107,7 +107,7 @@ class RegionWorld(World):
     def _region(self, node_id: str) -> str:
         return next(name for name, members in self.regions.items() if node_id in members)
 
-    # What the nodes do ---------------------------------------------------------------------
+    # Node events ---------------------------------------------------------------------------
 
     def on_sent(self, life: Life, peer: str, message: Message) -> None:
         if not self.has_failed_over:
@@ -495,7 +495,7 @@ def _layout(life: Life) -> Layout:
 
 
 def _index_of(life: Life, name: str, expected: int) -> int:
-    """Return the index of a write, which configurations may have pushed back a little."""
+    """Return the log index of a write. Configuration entries may have moved it past `expected`."""
     probe = life.probe
     assert probe is not None
     for index in range(max(expected, probe.first_index + 1), probe.last_index + 1):
@@ -511,10 +511,10 @@ def _raw(command: object) -> msgspec.Raw:
 def run_seed(
     seed: int, seconds: float = 3.0, echo: bool = False, fast_paths: bool = True
 ) -> Report:
-    """Simulate one history. The report lists the violated invariants."""
+    """Simulate one seed. The report lists the violated invariants."""
     return live_in(RegionWorld(NodeLoop(), seed, echo, fast_paths), seconds)
 
 
 def run_rival_seed(seed: int, seconds: float = 3.0, echo: bool = False) -> Report:
-    """Simulate one history in which two regions fail over."""
+    """Simulate one seed in which two regions fail over."""
     return live_in(RivalWorld(NodeLoop(), seed, echo), seconds)

@@ -1,8 +1,8 @@
-"""The operator of the simulated cluster: brings a node back whose disk is lost, as documented.
+"""A simulated operator that replaces a node's lost disk by the documented procedure.
 
-A lost disk has forgotten votes and acknowledgements. Until the node was removed and added again,
-with an empty folder, its disk counts as dead: it must not vote nor acknowledge anything, however
-often somebody starts it.
+A node that lost its disk has forgotten its votes and acknowledgements. Until it has been removed
+and added again with an empty folder, it must not vote or acknowledge anything, even if it is
+restarted.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ UNKNOWN_FOLDER = "knows this node with another data folder"
 class Repair:
     def __init__(self, world: World) -> None:
         self._world = world
-        self._lost: dict[str, str] = {}  # node: the data folder that the cluster knows it by
+        self._lost: dict[str, str] = {}  # node id -> the folder id that the cluster knows
 
     def is_lost(self, machine: Machine) -> bool:
         return machine.id in self._lost
@@ -36,12 +36,13 @@ class Repair:
     def is_done(self) -> bool:
         return not self._lost
 
-    # A disk is lost --------------------------------------------------------------------------
+    # Losing a disk ---------------------------------------------------------------------------
 
     def may_lose(self, machine: Machine) -> bool:
-        """One at a time, and only once every member's disk says whose folder it is: in the first
-        moments of a cluster nobody can tell a lost disk from a new one. And never one of two
-        voters: nobody could take it out of the cluster then, so it would be lost for good."""
+        """Whether the cluster can recover if this machine loses its disk. Only one disk may be lost
+        at a time. All members must have stored the node's folder id, or they cannot tell a lost
+        disk from a new one. A lost voter must be one of at least three, or no majority could remove
+        it."""
         world = self._world
         if machine.id in world.invariants.voters and len(world.invariants.voters) < 3:
             return False
@@ -62,13 +63,13 @@ class Repair:
         machine.replace_disk()
 
     def on_sent(self, life: Life, message: Message) -> None:
-        """A7: what was promised is gone, so nothing may be promised again."""
+        """A7: a node that lost its disk must not vote or acknowledge entries."""
         speaks = isinstance(message, AppendReply) and message.success
         if self.is_lost(life.node) and (speaks or isinstance(message, VoteReply)):
             self._world.fail(f"{life.id} has lost its disk and says {message}")
 
     def expects_end(self, life: Life, reason: str) -> bool:
-        """A node that ends itself because it was told that it does not belong there."""
+        """Whether a node is right to exit, because it was removed or its folder is unknown."""
         if UNKNOWN_FOLDER in reason:
             return self.is_lost(life.node)
         if REMOVED in reason and life.id not in self._world.invariants.members:
@@ -76,10 +77,10 @@ class Repair:
             return True
         return False
 
-    # And replaced ----------------------------------------------------------------------------
+    # Replacing it ----------------------------------------------------------------------------
 
     async def bring_back(self, machine: Machine) -> None:
-        """Asks again and again until the node votes; every step may fail and be repeated."""
+        """Remove and re-add the node, and retry each step until the node is a voter again."""
         while self.is_lost(machine) or not self._votes(machine):
             await asyncio.sleep(LOOK_S)
             life = self._leader()
@@ -96,10 +97,10 @@ class Repair:
                 self._world.trace(f"repair of {machine.name}: {error}")
 
     async def _ask(self, life: Life, change: Coroutine[Any, Any, object]) -> None:
-        """Whatever it sets off happens in that node."""
+        """Run a membership change in the node's context, and wait up to two seconds for it."""
         task = self._world.loop.create_task(change, context=life.context)
         self._world.adopt(task)
-        # The story may end, or lose patience, before the node answers: nobody asks then.
+        # Retrieve the exception even if the script has ended or timed out by then.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
         await asyncio.wait([task], timeout=2.0)
         if task.done() and not task.cancelled():
@@ -123,6 +124,6 @@ class Repair:
         return max(ready, key=lambda life: life.consensus.term) if ready else None
 
     async def finish(self) -> None:
-        """What a story left undone."""
+        """Replace the lost disks that a script left unrepaired."""
         for node_id in list(self._lost):
             await self.bring_back(self._world.machines[node_id])

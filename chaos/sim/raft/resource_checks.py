@@ -1,8 +1,7 @@
-"""How a node deals with what it was given: disk, memory, lines and time, checked from outside.
+"""Checks from outside how a node uses its disk, memory, connections and time.
 
-Most guards of this kind stand behind another one, so no global invariant breaks at once when one of
-them is missing. Each still keeps a promise that somebody who watches disks, messages and clocks can
-hold it to. None of this asks the guard: it looks at what came of it.
+Most of these guards are backed up by another guard, so the global invariants would not notice a
+missing one. These checks observe each guard's effect on disks, messages and clocks directly.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ if TYPE_CHECKING:
     from chaos.sim.raft.node import Life
     from chaos.sim.raft.world import World
 
-UNANSWERED_MAX = 128  # messages with entries on their way to one follower
-TURN_MAX_S = 0.04  # a slice of applies and the one entry that went beyond it
-FULL_GRACE_S = 0.5  # what was taken in before may still enter the log
+UNANSWERED_MAX = 128  # Unacknowledged appends to one follower.
+TURN_MAX_S = 0.04  # One time slice of applying, plus the entry that overruns it.
+FULL_GRACE_S = 0.5  # Entries accepted before the disk filled up may still be appended.
 
 
 @dataclass
@@ -38,7 +37,7 @@ class Stream:
 
 
 class Watched:
-    """What was last seen of one life."""
+    """The last observed state of one node process."""
 
     def __init__(self) -> None:
         self.mark: StateKey | None = None
@@ -59,7 +58,7 @@ class ResourceChecks:
             known = self._watched[life] = Watched()
         return known
 
-    # What leaves a leader ------------------------------------------------------------------
+    # Messages from a leader ----------------------------------------------------------------
 
     def on_sent(self, life: Life, peer: str, message: Message) -> None:
         if not isinstance(message, Append | SnapshotChunk) or life.probe is None:
@@ -79,7 +78,7 @@ class ResourceChecks:
     def _check_transfer(
         self, life: Life, peer: str, stream: Stream, index: int, acked: int
     ) -> None:
-        """C5: what has begun goes on with its file, whatever is taken meanwhile."""
+        """C5: a snapshot transfer continues with its file, even if a newer snapshot is taken."""
         before, stream.snapshot = stream.snapshot, index
         if before and index != before and acked < before and not self._world.has_damage:
             self._world.fail(
@@ -89,9 +88,9 @@ class ResourceChecks:
     def _check_window(
         self, life: Life, peer: str, stream: Stream, message: Append, acked: int
     ) -> None:
-        """Nobody is flooded faster than it answers."""
+        """Check flow control: a follower has at most `UNANSWERED_MAX` appends in flight."""
         if message.prev_index != stream.entries_end:
-            stream.unanswered.clear()  # it goes back, or on behind a snapshot
+            stream.unanswered.clear()  # The leader rewinds, or continues after a snapshot.
         stream.entries_end = message.prev_index + message.count
         stream.unanswered.append(stream.entries_end)
         while stream.unanswered and stream.unanswered[0] <= acked:
@@ -99,10 +98,10 @@ class ResourceChecks:
         if len(stream.unanswered) > UNANSWERED_MAX:
             self._world.fail(f"{life.id} has {len(stream.unanswered)} messages in flight to {peer}")
 
-    # What happens inside -------------------------------------------------------------------
+    # Events inside a node ------------------------------------------------------------------
 
     def named(self, life: Life, path: Path) -> None:
-        """A5: a snapshot by its name is whole, and on the disk."""
+        """A5: a snapshot file is complete and synced when it gets its final name."""
         match = NAME.fullmatch(path.name)
         if match is None or life.host.end is None:
             return
@@ -115,11 +114,11 @@ class ResourceChecks:
             self._world.fail(f"{life.id} names {path.name}, which is damaged: {error}")
 
     def turn_took(self, life: Life, seconds: float) -> None:
-        """Heartbeats and answers wait for a slice of applies, never for a whole backlog."""
+        """Check that applying entries blocks the loop for one time slice, not a whole backlog."""
         if seconds > TURN_MAX_S:
             self._world.fail(f"{life.id} did nothing but apply for {seconds:.3f} s")
 
-    # A look at a node ----------------------------------------------------------------------
+    # Node state ----------------------------------------------------------------------------
 
     def look(self, life: Life) -> None:
         probe = life.probe
@@ -137,10 +136,10 @@ class ResourceChecks:
             seen.first = probe.first_index
 
     def _check_disk(self, life: Life, probe: Probe, mark: StateKey) -> None:
-        """B1, ABA: what a node calls durable, its disk holds."""
+        """B1, ABA: the disk really holds everything that the node considers durable."""
         durable_log = life.host.durable_log
         if durable_log is None or (durable_log.damage and life.node.rot):
-            return  # of a damaged file others must tell what it led to
+            return  # Other checks cover the consequences of injected corruption.
         if durable_log.damage:
             self._world.fail(f"{life.id} started on what is not durable: {durable_log.damage}")
         durable = probe.durable_index
@@ -160,7 +159,7 @@ class ResourceChecks:
     def _check_space(
         self, life: Life, probe: Probe, seen: Watched, before: StateKey | None
     ) -> None:
-        """B8: a node whose disk is full takes nothing more in."""
+        """B8: a node whose disk is full accepts no more entries."""
         disk = life.host.disk
         if disk is None or not disk.is_full:
             seen.full_since_s = None
@@ -171,19 +170,19 @@ class ResourceChecks:
             return
         grown = seen.mark[5] > before[5]
         if seen.mark[2] is Role.LEADER is not before[2]:
-            return  # it asked for votes before its disk was full; it hands over next
+            return  # It campaigned before its disk filled up, and will hand over next.
         if grown and now_s - since_s > FULL_GRACE_S and len(probe.voters) > 1:
             self._world.fail(
                 f"{life.id} takes entry {probe.last_index}, its disk is full since {since_s:.3f} s"
             )
 
     def _check_tail(self, life: Life, probe: Probe, before: StateKey) -> None:
-        """C5: compaction leaves a tail behind the snapshot, for followers that lag a little."""
+        """C5: compaction keeps some entries before the snapshot, for slightly lagging followers."""
         config = life.node.config
         newest = life.consensus.status().get("snapshot_index", 0)
         first = probe.first_index
         if not isinstance(newest, int) or newest > before[4]:
-            return  # one that was received took the place of the log
+            return  # A received snapshot replaced the log.
         kept = range(first + 1, newest + 1)
         if len(kept) >= config.trailing_entries:
             return

@@ -1,7 +1,7 @@
-"""One simulated history of a consensus cluster, from its first start to peace after many faults.
+"""One simulated run of a Raft cluster: startup, a phase of faults, and recovery.
 
-The only source of chance is one seeded generator and the only clock is the loop's, so a seed is a
-history. `trace` folds every event into a digest; two runs of a seed must agree in it.
+All randomness comes from one seeded generator and all time from the loop, so the seed determines
+the run. `trace` hashes every event into a digest, which must be equal for two runs of a seed.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from cluster.consensus.pysyncobj_patches import set_clock_and_randomness
 from quorate.testing.simulation.loop import StuckError
 
 ELECTION_MAX_S = 0.6
-LATE_S = 1.0  # so much later at most, a node notices that a deadline has passed
+LATE_S = 1.0  # The longest delay until a node notices that a deadline has passed.
 LEADER_WITHIN_S = 5 * ELECTION_MAX_S
 EQUAL_WITHIN_S = 20.0
-# What the product may log as an error because a fault ordered it.
+# Error messages that the injected faults are expected to cause.
 ORDERED = (
     "a proposal's callback raised",
     "the journal's disk hangs",
@@ -53,14 +53,14 @@ ORDERED_BY_DAMAGE = (
 
 @dataclass(frozen=True)
 class Shape:
-    """Narrows what a seed decides, to where a certain guard is needed; chance decides the rest."""
+    """Fixes some parameters of a run, to exercise a certain guard. The seed chooses the rest."""
 
     members: int = 0  # 0: any
     spares: int = -1
     calm: bool | None = None
     scripts: tuple[str, ...] = ()
-    weather: tuple[float, float, float] | None = None  # slow, repeated, late frames
-    settings: tuple[tuple[str, int], ...] = ()  # of every node, in place of chance's choice
+    weather: tuple[float, float, float] | None = None  # P(slow, duplicate, late frame)
+    settings: tuple[tuple[str, int], ...] = ()  # Overrides the random settings of every node.
 
 
 ANY = Shape()
@@ -82,24 +82,24 @@ class Report:
 
 
 class World(Simulation):
-    """Everything of one run. Parts call `fail` when something is wrong; the run then ends."""
+    """All parts of one run. A part that finds a violation calls `fail`, which ends the run."""
 
     def __init__(
         self, loop: NodeLoop, seed: int, disabled: frozenset[str], shape: Shape, echo: bool
     ) -> None:
         super().__init__(loop, echo)
-        self.loop = loop  # which knows of nodes
+        self.loop = loop  # Narrows the type to `NodeLoop`.
         self.seed = seed
         self.rng = Random(seed)
         self._owned: list[asyncio.Task[Any]] = []
         self.counters: dict[str, int] = {}
-        self.eavesdroppers: list[Callable[[Life, str, Message], None]] = []  # told before it leaves
+        self.eavesdroppers: list[Callable[[Life, str, Message], None]] = []  # Called before sends.
         rng = self.rng
         self.shape = shape
         count = shape.members or rng.choice((1, 3, 3, 3, 3, 5, 5, 5))
         members = tuple(f"n{number}:1" for number in range(1, count + 1))
         self.fabric = Fabric(loop, rng, self)
-        self.is_calm = rng.random() < 0.15  # nothing happens by chance: stricter rules hold
+        self.is_calm = rng.random() < 0.15  # No random faults, so stricter checks apply.
         if shape.calm is not None:
             self.is_calm = shape.calm
         self.weather = rng.choice(((0.0, 0.0, 0.0), (0.0, 0.0, 0.3), (0.01, 0.02, 0.3)))
@@ -116,7 +116,7 @@ class World(Simulation):
         self.invariants = Invariants(self, everybody)
         self.invariants.members = members
         self.resource_checks = ResourceChecks(self)
-        self.has_damage = False  # some file was damaged at rest, or something on its way
+        self.has_damage = False  # Whether corruption has been injected.
         self.digests = Digests(self)
         self.users = Users(self)
         self.settings = self._choose_settings(disabled)
@@ -131,7 +131,7 @@ class World(Simulation):
         self.repair = Repair(self)
 
     def _choose_settings(self, disabled: frozenset[str]) -> dict[str, object]:
-        """Everything scaled down, so that what takes hours elsewhere happens every second."""
+        """Choose small limits, so that events that normally take hours happen every second."""
         rng = self.rng
         return {
             "segment_bytes": rng.choice((1_000, 8_000, 64_000)),
@@ -140,17 +140,17 @@ class World(Simulation):
             "trailing_bytes": rng.choice((1_000, 100_000)),
             "uncommitted_entries_max": rng.choice((30, 100, 1_000)),
             "proposal_timeout_ms": rng.choice((1_000, 3_000)),
-            # Not drawn: that would change every history that is known by its seed.
+            # Not drawn from the generator, because that would change the run of every known seed.
             "append_entries_max": 1 if self.seed % 4 == 0 else 1_024,
             "disabled_guards": disabled,
         }
 
     def _vary(self) -> dict[str, object]:
-        """Nodes keep tails of different lengths, so a log may outlive another's snapshot."""
+        """Give each node its own `trailing_entries`, so that nodes compact differently."""
         varied = {"trailing_entries": self.rng.choice((0, 5, 50, 1_000))}
         return {**self.settings, **varied, **dict(self.shape.settings)}
 
-    # What parts say ------------------------------------------------------------------------
+    # Events --------------------------------------------------------------------------------
 
     def on_sent(self, life: Life, peer: str, message: Message) -> None:
         if self.echo:
@@ -165,9 +165,9 @@ class World(Simulation):
         self.invariants.on_taken(life, peer, epoch, message)
 
     def moved(self, life: Life) -> None:
-        """A node did something."""
+        """Run the checks after one of a node's callbacks."""
         if self.repair.is_lost(life.node) or life.is_stopping:
-            return  # it has nothing to keep any more, or does nothing any more
+            return  # The node has lost its disk or is shutting down.
         self.invariants.look(life)
         self.resource_checks.look(life)
         self.digests.look(life)
@@ -181,7 +181,7 @@ class World(Simulation):
 
     def start_refused(self, life: Life, reason: str) -> None:
         machine = life.node
-        if "No space left" not in reason and not machine.rot:  # both by order only
+        if "No space left" not in reason and not machine.rot:  # Only faults cause these.
             self.fail(f"{life.id} refuses to start: {reason}")
             return
         self.trace(f"{machine.name} refuses to start: {reason}")
@@ -189,7 +189,7 @@ class World(Simulation):
         self._start_again(machine)
 
     def node_died(self, life: Life, reason: str) -> None:
-        """The product stopped itself; by order, or as something is badly wrong."""
+        """Handle a node that stopped itself. The run fails unless an injected fault explains it."""
         machine = life.node
         if not machine.excused and not self.repair.expects_end(life, reason):
             self.fail(f"{life.id} stops: {reason}")
@@ -209,10 +209,10 @@ class World(Simulation):
     def adopt(self, task: asyncio.Task[Any]) -> None:
         self._owned = [one for one in self._owned if not one.done()] + [task]
 
-    # What parts ask ------------------------------------------------------------------------
+    # Queries -------------------------------------------------------------------------------
 
     def has_ordered(self, message: str) -> bool:
-        """Whether the product may log this as an error."""
+        """Whether this error message is expected, because an injected fault causes it."""
         phrases = ORDERED + (ORDERED_BY_DAMAGE if self.has_damage else ())
         phrases += ("the state machine raised",) if self.users.poisoned else ()
         return any(phrase in message for phrase in phrases)
@@ -223,14 +223,14 @@ class World(Simulation):
     def lives(self) -> list[Life]:
         return [machine.life for machine in self.machines.values() if machine.life is not None]
 
-    # The story -----------------------------------------------------------------------------
+    # The run -------------------------------------------------------------------------------
 
     async def run(self, seconds: float) -> None:
         rng = self.rng
         for machine in self.machines.values():
             machine.start()
         self.users.begin(rng.choice((1, 3, 6)), rng.choice((0.02, 0.1, 0.4)))
-        is_alone = self.is_calm or self.shape.scripts  # a plot that is asked for is not disturbed
+        is_alone = self.is_calm or self.shape.scripts  # Named scripts get no random faults.
         swarm = [] if is_alone else self.nemesis.choose_swarm()
         self.trace(f"{len(self.machines)} nodes, {self.settings}, faults {swarm}")
         await asyncio.sleep(rng.uniform(0.0, 1.5))
@@ -255,7 +255,7 @@ class World(Simulation):
         self.users.judge()
 
     async def _make_peace(self) -> None:
-        """I10: once the faults are over, everything comes right within a bounded time."""
+        """I10: after the faults end, the cluster recovers within a bounded time."""
         self.trace("peace")
         self.nemesis.mend()
         self.users.stopped = True
@@ -276,7 +276,7 @@ class World(Simulation):
             self._check_counters(life)
 
     async def _write_in_peace(self) -> None:
-        """A transfer that began in the last moment of the faults may still change the leader."""
+        """Check that a write commits. Retry, because a late transfer may change the leader."""
         before = self.users.applied
         for _ in range(10):
             leader = self._leader()
@@ -333,7 +333,7 @@ class World(Simulation):
             self.fail(f"{sent} entries were sent where {fair} would do")
 
     def _check_counters(self, life: Life) -> None:
-        """Nobody was caught cheating: these can only move if somebody broke a rule."""
+        """Check the node's error counters, which increase only if a protocol rule was broken."""
         errors = life.probe.errors() if life.probe is not None else {}
         for name in ("ack_withdrawn", "ack_of_the_future", "two_leaders", "machine_raised"):
             if errors.get(name) and not (name == "machine_raised" and self.users.poisoned):
@@ -354,14 +354,14 @@ def run_seed(
     echo: bool = False,
     shape: Shape = ANY,
 ) -> Report:
-    """Live through one history. The report lists what went wrong; empty is good."""
+    """Simulate one seed. The run passed if the report lists no failures."""
     return live_in(World(NodeLoop(), seed, disabled, shape, echo), seconds)
 
 
 def live_in(world: World, seconds: float) -> Report:
     loop = world.loop
     surroundings = set_clock_and_randomness(SimSurroundings(loop, world.rng))
-    try:  # the engine itself complains to the root
+    try:  # Also watch the root logger, which the engine logs to.
         return run_simulation(
             world, world.run(seconds), world.report, lambda: _close(world, loop), ("quorate", "")
         )

@@ -128,7 +128,7 @@ class World(Simulation):
             fast_paths=self._fast_paths,
         )
 
-    # -- what the parts ask ----------------------------------------------------------------------
+    # -- services for nodes and tenants ----------------------------------------------------------
 
     def latency_s(self) -> float:
         return self._wire.uniform(0.1, 1.0) * self._latency_s
@@ -323,7 +323,7 @@ class World(Simulation):
             await run_split(admin, args)
 
     async def _split(self) -> None:
-        """Run the command until it ends by itself. Whoever has cancelled does not run it again."""
+        """Rerun the command until it completes, unless the split has been cancelled."""
         while self._cancelling is None or not await self._cancelling:
             process = self._command = Process("command")
             command = process.spawn(self._command_line())

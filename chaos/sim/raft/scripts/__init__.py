@@ -1,8 +1,8 @@
-"""Faults in a certain order: schedules that chance alone would need many years to hit upon.
+"""Scripted sequences of faults that random injection would almost never produce.
 
-Each is a known way to lose or fork acknowledged writes, or to lock a cluster up, if the guard that
-stands against it is missing. They run beside the random faults, which vary them. Some also judge
-how well the cluster takes it, when nothing else goes wrong.
+Each script is a known way to lose or fork acknowledged writes, or to stall a cluster, if a certain
+guard is missing. Scripts run alongside the random faults, which vary them. In runs without random
+faults, some scripts also check how well the cluster copes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ THEMES: tuple[type[Stage], ...] = (Logs, Elections, Snapshots, Disks, Damage, Lo
 
 
 class Scripts:
-    """Chooses what is told; a shape may ask for plots by name."""
+    """Runs randomly chosen scripts, or those that the world's `Shape` names."""
 
     def __init__(self, world: World) -> None:
         self.world = world

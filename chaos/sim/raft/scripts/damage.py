@@ -1,4 +1,4 @@
-"""Bits that flip at rest: who reads them must refuse or recover, and never believe them."""
+"""Scripts that flip bits in stored files. A node must refuse or repair corrupt data."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class Damage(Stage):
         return (self.rotten_journal, self.rotten_snapshots, self.rotten_stream)
 
     async def rotten_journal(self) -> None:
-        """B7: what was written is not what is read when the node starts again."""
+        """B7: a node restarts with a corrupt journal."""
         await self._damaged_at_rest(".seg", self.rng.choice((1, 3)))
 
     async def rotten_snapshots(self) -> None:
-        """B5: the newest snapshot of a node is damaged, or all are, when it starts again."""
+        """B5: a node restarts with its newest snapshot, or all of its snapshots, corrupt."""
         leader = await self.leader()
         for _ in range(2):
             await self.commit(leader, 20)
@@ -45,7 +45,7 @@ class Damage(Stage):
         await asyncio.sleep(self.rng.uniform(0.3, 1.5))
 
     async def rotten_stream(self) -> None:
-        """A5: a leader's snapshot is damaged, which it learns from who gets it."""
+        """A5: the leader's snapshot is corrupt, and the follower that receives it reports that."""
         self.need(3)
         leader = await self.leader()
         follower = self.others(leader.node)[0]
@@ -56,7 +56,7 @@ class Damage(Stage):
         await asyncio.sleep(1.5)
 
     def files_of(self, machine: Machine, suffix: str) -> list[Path]:
-        """Those that can be damaged, the newest first."""
+        """Return the files with this suffix that can be corrupted, newest first."""
         storage = machine.storage
         paths = [path for path in storage.files() if path.suffix == suffix]
         found = [path for path in reversed(paths) if needed_bytes(storage, path)]

@@ -1,4 +1,4 @@
-"""Disks that hang, and power that goes at any moment of a busy journal."""
+"""Scripts with hanging disks, and with power losses while the journal is busy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Disks(Stage):
         return told
 
     async def crowded_journal(self) -> None:
-        """B1, B7, A9: power goes at any moment of a busy journal, also while it rolls over."""
+        """B1, B7, A9: the power fails while the journal is busy or starts a new segment."""
         leader = await self.leader()
         for machine in self.world.machines.values():
             machine.pace.fsync_s = self.rng.choice(((0.0002, 0.002), (0.01, 0.06)))
@@ -31,7 +31,7 @@ class Disks(Stage):
         await asyncio.sleep(0.5)
 
     async def orderly_end(self) -> None:
-        """A busy node is asked to stop: what it has in hand is on the disk when it is gone."""
+        """A busy node is stopped gracefully, and must leave its whole log on disk."""
         leader = await self.leader()
         leader.node.pace.fsync_s = (0.01, 0.06)
         self.world.users.flood(leader, self.rng.randint(1, 40))
@@ -42,7 +42,7 @@ class Disks(Stage):
         await asyncio.sleep(0.5)
 
     async def killed_in_write(self) -> None:
-        """B1: a killed process leaves in the page cache what the next one counts; power goes."""
+        """B1: a node restarts on a killed process's unsynced writes, and then loses power."""
         self.need(3)
         leader = await self.leader()
         victim = self.rng.choice(self.others())
@@ -58,7 +58,7 @@ class Disks(Stage):
         victim.start()
 
     async def hung_disk(self) -> None:
-        """A leader whose disk hangs makes way, although a leader's disk is in every quorum."""
+        """A leader whose disk hangs must step down, because its disk is part of every quorum."""
         self.need(3)
         old = await self.leader()
         old.node.pace.hangs = True
@@ -69,7 +69,7 @@ class Disks(Stage):
         old.node.pace.hangs = False
 
     async def hung_majority(self) -> None:
-        """C6: the leader hears everybody, and nobody's disk moves: proposals end all the same."""
+        """C6: the followers are connected but their disks hang. Proposals must still time out."""
         leader = await self.leader()
         hung = self.others(leader.node)[: len(self.others()) // 2 + 1]
         for machine in hung:

@@ -1,4 +1,4 @@
-"""Who leads: terms without a leader, leaders that are gone, mute or handing over."""
+"""Scripts for elections: terms without a leader, dead or isolated leaders, and transfers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cluster.consensus.network.message_format import Message, RequestVote, VoteR
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life
 
-DEATH_NOTICED_S = 0.25  # an election timeout is longer
+DEATH_NOTICED_S = 0.25  # Shorter than an election timeout.
 
 
 class Elections(Stage):
@@ -26,8 +26,9 @@ class Elections(Stage):
         return told
 
     async def split_term(self) -> None:
-        """C3: one vote away from leading, a candidate loses a link. It and its only voter are in a
-        term of their own; the old leader, which all can reach again, goes on in the one before."""
+        """C3: a candidate that needs one more vote loses a link. It and its only voter are now in a
+        higher term, while the old leader, which all can reach again, continues in the previous one.
+        """
         self.need(MEMBERS_FOR_TWO_SIDES)
         leader = await self.leader()
         term = leader.raft.epoch
@@ -54,8 +55,8 @@ class Elections(Stage):
         await asyncio.sleep(1.0)
 
     async def half_deaf(self) -> None:
-        """C2: three of five miss their leader and elect another; the fourth hears it, and waits.
-        As nothing commits, the leader soon takes no entries any more, and all logs are equal."""
+        """C2: three of five nodes lose the leader and elect another, while the fourth still hears
+        it. Nothing commits, so the leader soon stops accepting entries and all logs are equal."""
         self.need(MEMBERS_FOR_TWO_SIDES)
         leader = await self.leader()
         deaf = self.others(leader.node)[: self.world.size // 2 + 1]
@@ -69,7 +70,7 @@ class Elections(Stage):
             await asyncio.sleep(self.rng.uniform(0.0, 0.5))
 
     async def ghosts(self) -> None:
-        """A6: somebody who is no member votes for whoever wants to lead, before anybody else."""
+        """A6: a node that is not a member sends votes to every candidate before the members do."""
         self.need(3)
         strangers = [one for one in self.world.machines.values() if not one.is_used]
         if not strangers:
@@ -89,7 +90,7 @@ class Elections(Stage):
         leader.node.start()
 
     async def plain_death(self) -> None:
-        """A closed connection says more than a timeout."""
+        """A killed leader is detected by its closed connections, before the election timeout."""
         self.need(3)
         old = await self.leader()
         await asyncio.sleep(0.5)
@@ -105,8 +106,8 @@ class Elections(Stage):
         old.node.start()
 
     async def mute_leader(self) -> None:
-        """Without a majority nobody believes in itself for long: a little longer if a follower was
-        just about to take over a snapshot."""
+        """A leader that cannot reach a majority must step down. It may wait a little longer if a
+        follower is installing a snapshot."""
         self.need(3)
         old = await self.leader()
         term = old.raft.epoch
@@ -118,7 +119,7 @@ class Elections(Stage):
         await asyncio.sleep(0.6)
 
     async def busy_transfer(self) -> None:
-        """Leadership is handed over under load, to the very node that was meant to get it."""
+        """A leadership transfer under load must succeed and reach the chosen node."""
         self.need(3)
         old = await self.leader()
         target = self.others(old.node)[0]
@@ -126,7 +127,7 @@ class Elections(Stage):
         if old.is_over or not old.raft.is_leader or not target.is_up:
             raise GiveUp
         if not any(peer.connected for peer in old.consensus.peers() if peer.id == target.id):
-            raise GiveUp  # it has just started
+            raise GiveUp  # The target has only just started.
         self.world.users.flood(old, 100)
         work = old.consensus.transfer_leadership(target.id, 1500)
         try:

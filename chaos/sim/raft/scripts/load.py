@@ -1,4 +1,4 @@
-"""More work than somebody can do: slow followers, long backlogs, full disks, poisoned entries."""
+"""Scripts for overload: slow followers, long backlogs, full disks and poisoned entries."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Load(Stage):
         return told
 
     async def slow_follower(self) -> None:
-        """A follower's disk hangs, so it answers nothing; the others go on, entry by entry."""
+        """A follower's disk hangs, so it acknowledges nothing while the others keep committing."""
         self.need(3)
         leader = await self.leader()
         follower = self.others(leader.node)[0]
@@ -31,7 +31,7 @@ class Load(Stage):
             follower.pace.hangs = False
 
     async def long_backlog(self) -> None:
-        """A node on a slow machine starts again, and has all of its log to apply."""
+        """A node on a slow machine restarts, and must apply its whole log."""
         self.need(3)
         leader = await self.leader()
         victim = self.others(leader.node)[0]
@@ -44,7 +44,7 @@ class Load(Stage):
         victim.pace.apply_s = 0.0
 
     async def full_disk(self) -> None:
-        """B8: the disk of one node, often of the leader, is full for a while; work goes on."""
+        """B8: the disk of one node, often the leader, is full for a while under load."""
         self.need(3)
         leader = await self.leader()
         victim = leader.node if self.rng.random() < 0.6 else self.others(leader.node)[0]
@@ -58,7 +58,7 @@ class Load(Stage):
             storage.capacity_bytes = NO_LIMIT
 
     async def poisoned_entry(self) -> None:
-        """C1: the machine raises on every node; the log goes on behind the entry."""
+        """C1: an entry makes the state machine raise on every node. Later entries still commit."""
         leader = await self.leader()
         self.world.users.poison(leader)
         await self.commit(leader, 5)

@@ -1,4 +1,4 @@
-"""Whose entries count: leaders come and go while answers, resends and old tails cross."""
+"""Scripts for log replication: leader changes with late replies, resends and stale entries."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class Logs(Stage):
         return told
 
     async def deposed_leader(self) -> None:
-        """A1, A5, A10: a cut-off leader keeps a tail nobody has; its successor commits other
-        entries, compacts, and streams a snapshot to it when it comes back."""
+        """A1, A5, A10: a partitioned leader has uncommitted entries. Its successor commits other
+        entries, compacts its log, and sends it a snapshot when the partition heals."""
         self.need(3)
         old = await self.leader()
         self.sever(old.node, self.others(old.node), self.rng.uniform(1.5, 2.5))
@@ -32,7 +32,7 @@ class Logs(Stage):
             self.world.users.read_aside(old, key)
         await self.commit(new, self.rng.choice((10, 40, 120)))
         await self.snapshot(new)
-        if self.rng.random() < 0.5:  # it hears nothing of how the new term began
+        if self.rng.random() < 0.5:  # The old leader misses the start of the new term.
             for link in self.fabric.links_of(old.id):
                 self.fabric.reset(link)
         await self.until(lambda: not self.fabric.cuts)
@@ -41,12 +41,12 @@ class Logs(Stage):
             self.fabric.reset_between(old.id, new.id)
 
     async def stalled_acks(self) -> None:
-        """A4: an acknowledgement crosses two terms, and counts for entries that are long gone."""
+        """A4: an acknowledgement arrives two terms late, and must not count for newer entries."""
         self.need(MEMBERS_FOR_TWO_SIDES)
         old = await self.leader()
         friend, *rest = self.others(old.node)
         term = old.raft.epoch
-        self.fabric.cut(friend.id, old.id)  # what the friend says waits in the pipe
+        self.fabric.cut(friend.id, old.id)  # The follower's replies are held back.
         try:
             for other in rest:
                 self.sever(other, [old.node, friend], 1.6)
@@ -72,7 +72,7 @@ class Logs(Stage):
             self.fabric.heal(friend.id, old.id)
 
     async def die_after_ack(self) -> None:
-        """A2, A3, B1: many batches are in flight; right after an answer its giver is gone."""
+        """A2, A3, B1: with many batches in flight, the leader dies right after a response."""
         leader = await self.leader()
         down = leader.node.power_off if self.rng.random() < 0.5 else leader.node.kill
         self.world.users.on_applied.append(down)
@@ -83,7 +83,7 @@ class Logs(Stage):
         leader.node.start()
 
     async def lost_acks(self) -> None:
-        """A2, A3: a follower has, and has said so, what its leader believes to be missing."""
+        """A2, A3: acknowledgements are lost, so the leader resends entries that a follower has."""
         self.need(3)
         leader = await self.leader()
         follower = self.others(leader.node)[0]
@@ -96,8 +96,8 @@ class Logs(Stage):
         self.world.users.flood(leader, 5)
 
     async def reconnects(self) -> None:
-        """A4: a link breaks again and again. What was on its way over the old one arrives when the
-        new one is up; what waits for the follower's slow disk was said over the old one."""
+        """A4: a link is reset repeatedly. Frames from the old connection arrive after the new one
+        is up, and replies to requests from the old one still wait for the follower's slow disk."""
         self.need(3)
         leader = await self.leader()
         follower = self.others(leader.node)[0]

@@ -1,4 +1,4 @@
-"""Members that come and go, alive or dead, one by one or all at once."""
+"""Scripts that add and remove members, alive or dead, one at a time or concurrently."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class MembersStage(Stage):
         )
 
     def anywhere(self) -> tuple[Script, ...]:
-        """Those that need no spare."""
+        """Return the scripts that need no spare machine."""
         return (self.lost_disk,) if self.world.size > 2 else ()
 
     def _spares(self) -> list[Machine]:
@@ -34,7 +34,7 @@ class MembersStage(Stage):
         self.nemesis.spawn(leader, leader.consensus.add_member(spare.id, 1500))
 
     async def come(self) -> None:
-        """A7: a new member listens, catches up, often by a snapshot, and gets its vote."""
+        """A7: a new member joins without a vote, catches up (often by snapshot), and then votes."""
         spares = self._spares()
         if not spares:
             raise GiveUp
@@ -67,7 +67,7 @@ class MembersStage(Stage):
         await self.until(votes)
 
     async def go(self) -> None:
-        """A7: a member is taken out, alive or dead; it must not be missed, nor disturb."""
+        """A7: a live or dead member is removed. The cluster must work on undisturbed."""
         leader = await self.leader()
         voters = leader.probe.voters if leader.probe is not None else ()
         if len(voters) <= max(2, self.world.size - 1):
@@ -83,7 +83,7 @@ class MembersStage(Stage):
         victim.start()
 
     async def _until_gone(self, machine: Machine) -> None:
-        """Its removal is committed: whoever leads from now on knows it."""
+        """Wait until the machine's removal is committed."""
 
         def gone() -> bool:
             return machine.id not in self.world.invariants.members
@@ -91,7 +91,7 @@ class MembersStage(Stage):
         await self.until(gone)
 
     async def come_and_go(self) -> None:
-        """A7: both at once, asked of whoever believes to lead."""
+        """A7: add one member, and at once ask every node that believes it leads to remove one."""
         leader = await self.leader()
         victim = self.others(leader.node)[0]
         for spare in self._spares()[:1]:
@@ -104,15 +104,15 @@ class MembersStage(Stage):
             victim.retire()
 
     async def two_strangers(self) -> None:
-        """A7: a cut-off leader takes in two members that only it can reach; if it may take the
-        second before the first is committed, two majorities exist that do not know each other."""
+        """A7: a partitioned leader adds two members that only it can reach. If it could add the
+        second before the first is committed, there would be two disjoint majorities."""
         self.need(3)
         spares = self._spares()
         if len(spares) < 2:
             raise GiveUp
         old = await self.leader()
         rest = self.others(old.node)
-        for spare in spares:  # first it must know the cluster and be connected
+        for spare in spares:  # A spare must first learn the cluster id and connect.
             spare.is_used = True
             spare.start()
         await asyncio.sleep(0.8)
@@ -131,13 +131,13 @@ class MembersStage(Stage):
         await asyncio.sleep(1.5)
 
     async def lost_disk(self) -> None:
-        """A7: a disk is lost with all that it promised. The node that is started without it must be
-        nobody's majority, whoever restarts beside it, and comes back by being added again."""
+        """A7: a node loses its disk. When it restarts empty, it must not count towards a majority,
+        even if other nodes restart too. It returns only by being added again."""
         self.need(3)
         leader = await self.leader()
         victim = self.others(leader.node)[0]
         await self.until(lambda: self.world.repair.may_lose(victim))
-        if self.rng.random() < 0.5:  # what it acknowledged last, only the leader has as well
+        if self.rng.random() < 0.5:  # Only the victim and the leader get the latest entries.
             self.sever(victim, self.others(victim, leader.node), 0.3)
             self.sever(leader.node, self.others(victim, leader.node)[:1], 1.5)
             await self.commit(leader, 3)

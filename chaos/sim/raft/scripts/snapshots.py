@@ -1,4 +1,4 @@
-"""A follower that lags so far that it needs a snapshot, and what happens meanwhile."""
+"""Scripts in which a follower needs a snapshot, with faults during the transfer."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Snapshots(Stage):
         )
 
     async def old_snapshot(self) -> None:
-        """A5: a snapshot is still being checked when a new leader sends the log itself."""
+        """A5: a follower is still verifying a snapshot when a new leader sends it the log."""
         self.need(3)
         leader = await self.leader()
         follower, other, *_ = self.others(leader.node)
@@ -48,9 +48,9 @@ class Snapshots(Stage):
         follower.pace.call_s = (0.0005, 0.01)
 
     async def late_install(self) -> None:
-        """A5: while a follower checks what it received, the sender dies, and the new leader sends
-        the log itself. Either that log is committed before the snapshot is checked, or the follower
-        does not know yet that it is, as its disk hangs and the new leader needs its answer."""
+        """A5: while a follower verifies a snapshot, the sender dies and the new leader sends the
+        log instead. Either that log commits before the snapshot is verified, or it cannot commit
+        yet, because the follower's disk hangs and the new leader needs its acknowledgement."""
         self.need(3)
         leader = await self.leader()
         follower, *rest = self.others(leader.node)
@@ -58,7 +58,7 @@ class Snapshots(Stage):
         try:
             with self.apart([follower], [leader.node, *rest]):
                 for link in self.fabric.links_of(follower.id):
-                    self.fabric.reset(link)  # else all it misses would wait in the pipe
+                    self.fabric.reset(link)  # Otherwise the missed frames would arrive later.
                 await self.commit(leader, self.rng.choice((20, 60)))
                 await self._commit_in_silence(leader, rest)
                 await self.snapshot(leader)
@@ -73,7 +73,7 @@ class Snapshots(Stage):
             leader.node.start()
 
     async def _commit_in_silence(self, leader: Life, rest: list[Machine]) -> None:
-        """The others have the entries, and are not told that they are committed."""
+        """Commit entries, but keep the followers in `rest` from learning of the commit."""
         assert leader.probe is not None
         last = leader.probe.last_index
         self.world.users.flood(leader, 5)
@@ -116,7 +116,7 @@ class Snapshots(Stage):
         leader = await self.leader()
         follower, *rest = self.others(leader.node)
         follower.pace.call_s = (0.1, 0.2)
-        follower.pace.stall_s = 1.2  # longer than a leader waits for its majority
+        follower.pace.stall_s = 1.2  # Longer than a leader waits for its majority.
         await self.lag(leader, follower, 0.4)
         await self.until(lambda: not self.fabric.cuts and leader.host.epoch(follower.id))
         term = leader.raft.epoch
@@ -124,7 +124,7 @@ class Snapshots(Stage):
         if follower.id not in voters or not self.has_all_voters(leader):
             raise GiveUp
         doomed = [machine for machine in rest if machine.id in voters]
-        for machine in doomed[: (len(voters) - 1) // 2]:  # what is left is a bare majority
+        for machine in doomed[: (len(voters) - 1) // 2]:  # A bare majority remains.
             machine.kill()
         await asyncio.sleep(2.2)
         follower.pace.call_s, follower.pace.stall_s = (0.0005, 0.01), 0.0
@@ -134,7 +134,7 @@ class Snapshots(Stage):
             machine.start()
 
     async def torn_stream(self) -> None:
-        """B13, C5: the link breaks while a snapshot comes over it, and newer ones replace it."""
+        """B13, C5: the link breaks during a snapshot transfer, and newer snapshots are taken."""
         self.need(3)
         leader = await self.leader()
         follower = self.others(leader.node)[0]
@@ -149,7 +149,7 @@ class Snapshots(Stage):
                 self.fabric.reset_between(leader.id, follower.id)
 
     async def long_transfer(self) -> None:
-        """C5: newer snapshots are taken while one is on its way over a slow line."""
+        """C5: newer snapshots are taken while one is being sent over a slow link."""
         self.need(3)
         leader = await self.leader()
         follower = self.others(leader.node)[0]
@@ -164,7 +164,7 @@ class Snapshots(Stage):
             self.fabric.base_s = before_s
 
     async def outrun_log(self) -> None:
-        """B3: power goes when a received snapshot is on the disk and the log does not know yet."""
+        """B3: the power fails after a received snapshot is saved, but before the log is reset."""
         self.need(3)
         leader = await self.leader()
         follower = self.others(leader.node)[0]
@@ -180,14 +180,14 @@ class Snapshots(Stage):
         await asyncio.sleep(0.5)
 
     def installs_of(self, machine: Machine) -> int:
-        """0 for a node that is down."""
+        """Return the number of snapshots that the node has installed, or 0 if it is down."""
         status = machine.life.consensus.status() if machine.life is not None else {}
         count = status.get("snapshots_installed", 0)
         return count if isinstance(count, int) else 0
 
     async def restarted_rival(self) -> None:
-        """A5: a deposed leader restarts with a tail nobody has. It knows little to be committed, so
-        it gets a snapshot that its log goes beyond, and must not claim more than that."""
+        """A5: a deposed leader restarts with uncommitted entries and a low commit index. It gets a
+        snapshot that ends before its log does, and must acknowledge only up to that snapshot."""
         self.need(3)
         old = await self.leader()
         rest = self.others(old.node)

@@ -1,4 +1,4 @@
-"""What every plot is built of: waiting for a state of the cluster, cutting, filling the log."""
+"""Building blocks for scripts: waiting for cluster states, cutting links and filling the log."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ MEMBERS_FOR_TWO_SIDES = 5
 
 
 class GiveUp(Exception):
-    """The cluster is not in the state that the plot needs; the next one may fare better."""
+    """Abandons a script, because the cluster is not in the state that the script needs."""
 
 
 class Stage:
-    """Has no memory of its own: each theme of plots is one, on the same world."""
+    """The base class for a group of related scripts. It has no state of its own."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -32,8 +32,8 @@ class Stage:
         self.nemesis = world.nemesis
 
     def scripts(self) -> tuple[Script, ...]:
-        """What chance may choose in a world of this size."""
-        raise NotImplementedError  # each stage has its own
+        """Return the scripts that may be chosen for a cluster of this size."""
+        raise NotImplementedError
 
     async def until(self, condition: Callable[[], object], seconds: float = PATIENCE_S) -> None:
         end = self.world.loop.time() + seconds
@@ -43,7 +43,7 @@ class Stage:
             await asyncio.sleep(0.005)
 
     async def leader(self, *, but: Machine | None = None, after: int = 0) -> Life:
-        """A node that leads a term above `after`, once there is one."""
+        """Wait for a leader, other than `but`, of a term above `after`, and return it."""
         found: list[Life] = []
 
         def look() -> bool:
@@ -66,14 +66,14 @@ class Stage:
         return left
 
     def sever(self, machine: Machine, rest: list[Machine], seconds: float) -> None:
-        """Nothing passes between one and the others until `seconds` have passed."""
+        """Partition `machine` from `rest` for `seconds`."""
         for other in rest:
             self.nemesis.cut(machine.id, other.id, seconds, seconds)
             self.nemesis.cut(other.id, machine.id, seconds, seconds)
 
     @contextlib.contextmanager
     def apart(self, one_side: list[Machine], other_side: list[Machine]) -> Iterator[None]:
-        """Nothing passes between two sides meanwhile."""
+        """Partition the two sides from each other during the block."""
         with contextlib.ExitStack() as stack:
             for one in one_side:
                 for two in other_side:
@@ -83,7 +83,7 @@ class Stage:
 
     @contextlib.contextmanager
     def mute(self, source: Machine, target: Machine) -> Iterator[None]:
-        """What one says to the other waits meanwhile."""
+        """Hold back the messages from `source` to `target` during the block."""
         self.fabric.cut(source.id, target.id)
         try:
             yield
@@ -92,7 +92,7 @@ class Stage:
 
     @contextlib.contextmanager
     def overhearing(self, react: Overhear) -> Iterator[None]:
-        """`react(life, peer, message)` is called before anything leaves any node."""
+        """During the block, call `react(life, peer, message)` before any node sends a message."""
         self.world.eavesdroppers.append(react)
         try:
             yield
@@ -113,14 +113,14 @@ class Stage:
             raise GiveUp
 
     def has_all_voters(self, leader: Life) -> bool:
-        """Every voter runs and the leader is connected with it: who is missing already, by another
-        fault, would be one more than a plot takes away."""
+        """Whether the leader is connected to every voter. If another fault has already taken one
+        away, a script would remove more voters than it intends to."""
         voters = leader.probe.voters if leader.probe is not None else ()
         return bool(voters) and all(peer == leader.id or leader.host.epoch(peer) for peer in voters)
 
     async def lag(self, leader: Life, follower: Machine, seconds: float) -> None:
-        """Leaves a follower so far behind that it needs a snapshot: what was sent to it meanwhile
-        is lost with its connection, and behind the snapshot the leader keeps little."""
+        """Make a follower lag so far that it needs a snapshot. The entries sent to it are lost with
+        its connection, and the leader compacts its log."""
         self.sever(follower, self.others(follower), seconds)
         await self.commit(leader, self.rng.choice((20, 60)))
         await self.snapshot(leader)
