@@ -26,14 +26,14 @@ from tests.databases import mariadb, mariadb_server, postgresql, postgresql_serv
 from tests.e2e.forked_programs import forked
 from tests.stopped_clock import StoppedClock, clock_without_pauses
 
-# A hook of pytest's, and fixtures for all tests, which it finds here.
+# pytest finds these fixtures and this hook through the names that this module imports.
 __all__ = [
     "forked", "mariadb", "mariadb_server", "postgresql", "postgresql_server",
     "pytest_runtest_protocol",
 ]  # fmt: skip
 
-# Compiling all tests takes longer than running most rooms, so what was compiled is kept, even
-# where the environment forbids it.
+# Compiling all tests takes longer than running those of one subject, so bytecode is written even if
+# PYTHONDONTWRITEBYTECODE is set.
 sys.dont_write_bytecode = False
 
 
@@ -64,8 +64,8 @@ def collect_garbage_of_module() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def quick_starts() -> Iterator[None]:
-    """Much of what a process costs here is compiling what was compiled before, where the
-    environment forbids to keep it, and reading certificates that nobody asks for."""
+    """Makes child processes start faster: they write bytecode, and skip loading the system's CA
+    certificates."""
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
         patch.setenv("SSL_CERT_FILE", os.devnull)
@@ -101,6 +101,21 @@ def quorate_node(
     yield from inspect.unwrap(pytest_plugin.quorate_node)(tmp_path_factory, _quorate_thread)
 
 
+@pytest.fixture(autouse=True)
+def restore_environment() -> Iterator[None]:
+    """The command line exports flags such as `--cell` as variables. If a test calls it in this
+    process, they would apply to all later tests."""
+
+    def variables() -> dict[str, str]:
+        return {name: os.environ[name] for name in os.environ if name.startswith("QUORATE_")}
+
+    before = variables()
+    yield
+    for name in variables().keys() - before.keys():
+        del os.environ[name]
+    os.environ.update(before)
+
+
 @cache
 def _mentions(path: Path, *words: str) -> bool:
     text = path.read_text(encoding="utf-8").lower()
@@ -132,15 +147,14 @@ def without_django(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture
 async def no_pauses() -> AsyncIterator[StoppedClock]:
-    """For a test in which a short timeout also applies to a party that must not run into it."""
+    """A clock for a test whose short timeout also applies to a party that must not time out."""
     with clock_without_pauses() as clock:
         yield clock
 
 
 @pytest.fixture
 def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
-    """Without what libraries log in threads that earlier tests have left behind: which test would
-    hear that is chance."""
+    """pytest's `caplog`, without the records that libraries log in threads of earlier tests."""
     earlier = set(threading.enumerate()) - {threading.current_thread()}
 
     def is_of_this_test(record: logging.LogRecord) -> bool:

@@ -17,7 +17,7 @@ QUEUES = ("stream", "poll")  # Each has one worker, which uses the protocol of t
 
 async def run_a_job_on_each_worker(client: Client) -> None:
     for queue in QUEUES:
-        handle = await client.submit("simulate", {"duration_ms": 1}, queue=queue)
+        handle = await client.submit("simulate", {"execution_time_ms": 1}, queue=queue)
         assert (await handle.wait(60)).status == "completed"
 
 

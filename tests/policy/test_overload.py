@@ -31,7 +31,8 @@ def test_stages_rise_and_fall_one_at_a_time() -> None:
 def test_the_stage_is_stable_between_the_thresholds() -> None:
     overload = Overload(1.0)
     stages(overload, [1.5] * 5)
-    assert set(stages(overload, [random.Random(1).uniform(0.6, 1.9) for _ in range(99)], 5)) == {1}
+    rng = random.Random(1)
+    assert set(stages(overload, [rng.uniform(0.6, 1.9) for _ in range(99)], 5)) == {1}
 
 
 def test_an_operator_can_force_a_stage() -> None:

@@ -35,8 +35,8 @@ def test_series(strategy: str, expected: list[int]) -> None:
 def test_the_cap_holds_for_a_million_failures(strategy: str) -> None:
     for failures in (50, 63, 64, 1000, 10**6):
         delay_ms = retry_delay_ms(strategy, failures, 1000, 300_000, False, RNG)
-        assert delay_ms == (1000 if strategy == "fixed" else min(300_000, delay_ms))
-        assert delay_ms <= 300_000
+        uncapped = {"fixed": 1000, "linear": 1000 * failures}.get(strategy, 300_000)
+        assert delay_ms == min(300_000, uncapped)
     assert retry_delay_ms(strategy, 10**6, 5000, 3000, True, RNG) <= 3000
 
 

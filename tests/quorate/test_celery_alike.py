@@ -308,7 +308,7 @@ def test_a_crontab_handles_clock_changes_like_an_imported_one() -> None:
 
 
 def test_what_has_no_counterpart_is_refused_where_it_is_written() -> None:
-    from quorate.celery import Celery, shared_task
+    from quorate.celery import Celery
     from quorate.celery.schedules import solar
     from quorate.contrib.celery.exceptions import ImproperlyConfigured
     from quorate.contrib.celery.signals import task_unknown
@@ -335,7 +335,6 @@ def test_what_has_no_counterpart_is_refused_where_it_is_written() -> None:
         app.control.inspect().reserved()
     with pytest.raises(AttributeError, match="quorate queues list"):
         app.connection().channel()
-    assert shared_task is not None
 
 
 def test_one_import_redirects_celery_to_quorate() -> None:

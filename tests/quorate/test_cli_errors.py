@@ -82,14 +82,14 @@ async def test_too_many_jobs_to_wait_for_are_refused(
     assert (job_count(observed), "--wait can follow" in capsys.readouterr().err) == (0, True)
 
 
-@pytest.mark.parametrize("command", COMMANDS)
+# The help of `node` comes from the server program.
+@pytest.mark.parametrize("command", [each for each in COMMANDS if each != "node"])
 def test_each_command_is_found_in_its_file(
     command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The command is also found after a global option."""
-    if command != "node":  # its help comes from the server program
-        assert main(["--json", command, "--help"]) == 0
-        assert f"usage: quorate {command} " in capsys.readouterr().out
+    assert main(["--json", command, "--help"]) == 0
+    assert f"usage: quorate {command} " in capsys.readouterr().out
 
 
 async def interrupted(module: str, call: str) -> tuple[bytes, bytes, int | None]:

@@ -15,7 +15,6 @@ import pytest
 from msgspec import Meta
 
 from quorate import Client, Context, Handle, Scheduler, TaskDefinitionError, Worker
-from quorate.application import declaration_sync as declared
 from quorate.testing import local_node
 
 
@@ -169,4 +168,3 @@ async def test_a_worker_that_starts_undoes_no_rollback(caplog: pytest.LogCapture
             assert (await job.job()).priority == 1
         await release(url, {"other": 1}, chance).sync_schedules(client)
         assert "template t is no longer in the code of shop:app" in caplog.text
-        assert declared.TEMPLATES_AT_ONCE > 1

@@ -14,6 +14,7 @@ import pytest
 from quorate import Client
 from quorate.clients.connection import fast_connection, http1
 from quorate.clients.job_request_builder import JobRequest
+from quorate.errors import QuorateError
 
 ACCEPTED = b'{"ids":["1"],"errors":[]}'
 LENGTH = b"Content-Length: %d\r\n" % len(ACCEPTED)
@@ -166,7 +167,7 @@ async def test_a_refusal_is_raised_and_the_connection_is_kept() -> None:
         await client.submit("task")
         head = b"HTTP/1.1 400 Bad Request\r\nContent-Length: %d\r\n\r\n" % len(refusal)
         node.answers = [head + refusal]
-        with pytest.raises(Exception, match="no"):
+        with pytest.raises(QuorateError, match=r"^no\b"):
             await client.submit("task")
         await client.submit("task")
     assert node.is_by_session() == [True, False, False]

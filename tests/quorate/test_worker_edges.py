@@ -193,7 +193,7 @@ async def test_a_job_that_is_asked_to_stop_runs_until_its_thread_has_ended(
     await asyncio.to_thread(started.wait, 5)
     observed.ask_to_stop(handle.id)
     # This job is meant to last until the runner has interrupted the thread more than once.
-    after = await app.submit("simulate", {"duration_ms": 200})
+    after = await app.submit("simulate", {"execution_time_ms": 200})
     assert (await after.wait(60)).status == "completed"
     assert observed.status(handle.id) == "running"
     gate.set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import resource
 from pathlib import Path
@@ -86,11 +87,12 @@ def test_free_heap_memory_does_not_count_as_used(monkeypatch: pytest.MonkeyPatch
         assert vitals.memory.used == used << 20
 
 
+@pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="It needs glibc 2.33.")
 def test_the_heap_tells_what_is_free() -> None:
     pieces = [bytes(10_000) for _ in range(2_000)]
     before = malloc_tuning.free_bytes()
     del pieces[::2]
-    assert malloc_tuning.free_bytes() > before + 5_000_000 or not before
+    assert malloc_tuning.free_bytes() > before + 5_000_000
 
 
 def levels(caplog: pytest.LogCaptureFixture, level: ResourceUsage, *used: int) -> list[str]:

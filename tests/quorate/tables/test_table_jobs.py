@@ -62,5 +62,6 @@ async def test_a_cancelled_call_stops_after_its_batch(shop: Shop) -> None:
     with pytest.raises(asyncio.CancelledError):
         await task
     goes_on.set()
-    assert copy(shop.source, shop.target, by="id").read >= 20
+    await asyncio.get_running_loop().shutdown_default_executor()  # Waits for the load's thread.
     assert not ended.is_set()
+    assert copy(shop.source, shop.target, by="id").read >= 20
