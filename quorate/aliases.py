@@ -1,4 +1,4 @@
-"""Keeps every import path that a release of Quorate has had.
+"""Keeps old import paths working after modules have moved.
 
 Importing an old name gives the same module object as importing the current name. Type checkers do
 not run this code; the folder `quorate-stubs` gives them the old names that programs use.

@@ -35,7 +35,7 @@ from ..clients.durations import Duration, to_seconds
 from ..clients.large_outputs import LargeOutputs
 from ..clients.transport import node_list
 from ..errors import QuorateError
-from ..executors import BUILT_IN, JobLimits, Sandbox, Tools, executors_for
+from ..executors import BUILT_IN, JobLimits, Sandbox, Tools, added_tasks, executors_for
 from ..executors.command import kill_groups, require_limits
 from ..executors.cpu_and_memory_metering import UsageMeter
 from ..executors.engine_settings import ContainerRules, Engines
@@ -412,13 +412,15 @@ class Worker:
         keep_records()
         if self.log_prints:
             keep_prints()
+        tasks = {task.name: task for task in added_tasks() if task.name not in self.without}
         if self.app is not None:
-            from .task_declarations import Declarer  # a worker without tasks does not load it
-
             await self.app.hooks.start_worker()
             self.app.hooks.start_process()
-            release = self.labels.get(RELEASE)
-            self._declarer = Declarer(self.app.tasks, self.queues, release, self._client)
+            tasks |= self.app.tasks
+        if tasks or self.app is not None:
+            from .task_declarations import Declarer  # a worker without tasks does not load it
+
+            self._declarer = Declarer(tasks, self.queues, self.labels.get(RELEASE), self._client)
 
     async def __aenter__(self) -> Self:
         self._task = asyncio.get_running_loop().create_task(self.run())

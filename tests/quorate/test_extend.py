@@ -34,6 +34,9 @@ app = Scheduler()
 async def ping() -> str:
     return "pong"
 
+@app.task(max_retries=0, timeout=70)
+async def once() -> None: ...
+
 def add_count(parser):
     async def count(client):
         return len(await client.queues.list())
@@ -188,6 +191,33 @@ async def test_a_worker_runs_an_added_task() -> None:
     async with local_node() as url, Client(url) as client, Worker(nodes=url):
         handle = await client.submit("ping")
         assert await handle.result(timeout=30) == "pong"
+
+
+@pytest.mark.parametrize("has_app", [False, True])
+async def test_the_options_of_an_added_task_apply_to_jobs_submitted_by_name(has_app: bool) -> None:
+    extend.add_task("acme_plugin:once")
+    async with local_node() as url, Client(url) as client:
+        async with Worker(Scheduler(url) if has_app else None, nodes=url) as worker:
+            await worker.registered.wait()
+            job = await (await client.submit("once")).wait(30)
+        assert (job.status, job.max_retries, job.timeout_seconds) == ("completed", 0, 70)
+
+
+async def test_a_replaced_or_excluded_task_declares_no_options() -> None:
+    extend.add_task("acme_plugin:once")
+    async with local_node() as url, Client(url) as client:
+        async with Worker(nodes=url, without=["once"]) as worker:
+            await worker.registered.wait()
+            assert (await (await client.submit("once")).job()).max_retries == 3
+
+        app = Scheduler(url)
+
+        @app.task(max_retries=7)
+        async def once() -> None: ...
+
+        async with Worker(app) as worker:
+            await worker.registered.wait()
+            assert (await (await client.submit("once")).job()).max_retries == 7
 
 
 def test_an_added_task_can_be_left_out() -> None:
