@@ -22,7 +22,7 @@ from chaos.sim.schedules import DAY_MS, few
 from chaos.sim.snapshot_storage import TARGET_S, SimNode, SnapshotStorage
 from chaos.sim.worker import Key, SimWorker
 from chaos.sim.world import World
-from cluster.api.workers.scaling import pools_of, view_of
+from cluster.api.workers.scaling import pools_of, scale_in, view_of
 from cluster.history.hourly_and_daily_totals import Key as TotalKey
 from cluster.history.hourly_and_daily_totals import Total
 from cluster.insight.scaling.recommendation_service import Scaling
@@ -166,7 +166,7 @@ class Site(World):
         if pool not in found:
             raise NotFound(pool)
         asked_s = self.loop.time()
-        left = await node.process.spawn(scaling.release(found[pool].pool.key, 0, keep=keep))
+        left = await node.process.spawn(scale_in(node.services, found[pool].pool.key, 0, keep))
         for row in left:
             if not row.running:
                 self.released.setdefault(row.spec.name, asked_s)

@@ -204,6 +204,8 @@ class Services:
     backlogs: Backlogs = field(default_factory=Backlogs)
     # Held during a full scan of the state.
     full_scan_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    # Held while a pool is scaled in, so that concurrent requests do not choose the same workers.
+    scale_in_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     draining: bool = False
     log_readers: int = 0  # The number of log replays in progress.
     # When each rule or hook was last logged for starting a job without its key.
@@ -216,7 +218,7 @@ class Services:
         self.step_capacity = StepCapacity(lambda: self.raft.state, self.settings)
         self.metrics.add_gauges(self.step_capacity.gauges)
         self.scaling = Scaling(
-            self.raft, self.ready, self.registry, self.clock, self.history.totals,
+            self.raft, self.ready, self.clock, self.history.totals,
             self.settings.scaling_target_seconds,
             self.history if self.settings.scaling_patterns else None,
         )  # fmt: skip

@@ -5,5 +5,5 @@
     replay    applies the retained log again in a separate process, to examine past incidents
 
 Invariant: nothing here proposes a command, so nothing here changes the replicated state of a
-running cluster. `.importlinter` forbids importing the proposer.
+running cluster. `.importlinter` forbids importing the proposer and the actors that use it.
 """

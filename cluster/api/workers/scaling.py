@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -9,6 +10,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
@@ -18,6 +20,7 @@ from cluster.api.errors import ProblemError
 from cluster.insight.scaling.recommendation_service import Scaling, pool_names
 from cluster.insight.scaling.slot_demand import SlotDemand
 from cluster.machine.workers.remembered_pools import PoolKey
+from cluster.machine.workers.table import WorkerRow
 from quorate.wire import scaling as wire
 from quorate.wire.parsing.pool_minimum_schedule import Minimums, parse_minimums
 
@@ -178,7 +181,20 @@ def _explain_demand(demand: SlotDemand, pool_by_queue: Mapping[str, str]) -> str
 async def release_workers(call: Call[wire.PoolReleaseRequest, Query]) -> wire.ReleasedAnswer:
     services, body = call.services, call.body
     key = (await _demand_of_pool(services.scaling, body.pool)).pool.key
-    drained = await services.scaling.release(key, body.count or 1, keep=body.keep)
+    drained = await scale_in(services, key, body.count or 1, body.keep)
     return wire.ReleasedAnswer(
         [wire.ReleasedView(f"w{row.id}", row.spec.name, len(row.running)) for row in drained]
     )
+
+
+async def scale_in(
+    services: Services, pool: PoolKey, count: int, keep: int | None
+) -> list[WorkerRow]:
+    """Drains `count` workers of a pool or, with `keep`, all but that many, and returns them. With
+    `keep`, the result includes workers that were already draining, so that a repeated call gives
+    the same result."""
+    async with services.scale_in_lock:
+        chosen, draining = await services.scaling.choose_to_drain(pool, count, keep)
+        known = await asyncio.gather(*(services.registry.drain(row.id) for row in chosen))
+    drained = [row for row, is_known in zip(chosen, known, strict=True) if is_known]
+    return sorted(drained if keep is None else drained + draining, key=lambda row: row.id)

@@ -30,7 +30,6 @@ from cluster.projections.lazy_prometheus_client import gauge
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
-    from cluster.actors.workers.registry import WorkerRegistry
     from cluster.history.background_writer import History
     from cluster.insight.scaling.arrival_prediction import ArrivalPredictor, ExpectedArrivals
     from cluster.machine.effects import Effects
@@ -111,7 +110,6 @@ class Scaling:
         self,
         raft: RaftState,
         ready: ReadyQueues,
-        registry: WorkerRegistry,
         clock: Clock,
         read_totals: ReadTotals,
         target_s: float,
@@ -123,7 +121,6 @@ class Scaling:
         self._predictor: ArrivalPredictor | None = None  # created on first use
         self._raft = raft
         self._ready = ready
-        self._registry = registry
         self.clock = clock
         self._target_s = target_s
         self.times = RunTimes(read_totals, clock)
@@ -133,7 +130,6 @@ class Scaling:
         self._startup_times = StartupTimes()
         self._cache: dict[float, _CachedDemands] = {}  # by target
         self._computing = asyncio.Lock()
-        self._releasing = asyncio.Lock()
         self._refresh: asyncio.Task[Needs] | None = None
 
     def _on_workers(self, effects: Effects, _index: int) -> None:
@@ -200,28 +196,19 @@ class Scaling:
 
     # -- leaving ---------------------------------------------------------------------------------
 
-    async def release(
-        self, pool: PoolKey, count: int, *, keep: int | None = None
-    ) -> list[WorkerRow]:
-        """Drains `count` workers of a pool, those with the fewest running jobs first, and returns
-        them.
-
-        With `keep`, drains all but that many. The result then includes workers that were already
-        draining, so repeating the call gives the same result.
-        """
-        async with self._releasing:  # concurrent requests would otherwise pick the same workers
-            draining, active = list[WorkerRow](), list[WorkerRow]()
-            for row in await self._workers_of(pool):
-                (draining if row.draining else active).append(row)
-            if keep is not None:
-                count = max(len(active) - keep, 0)
-            # On a tie, drain the newest worker, which has the coldest caches.
-            chosen = nsmallest(count, active, key=lambda row: (len(row.running), -row.id))
-            done = await asyncio.gather(*(self._registry.drain(row.id) for row in chosen))
-            drained = [row for row, is_known in zip(chosen, done, strict=True) if is_known]
-            if keep is not None:
-                drained += draining
-            return sorted(drained, key=lambda row: row.id)
+    async def choose_to_drain(
+        self, pool: PoolKey, count: int, keep: int | None
+    ) -> tuple[list[WorkerRow], list[WorkerRow]]:
+        """Returns the workers of a pool that should be drained, and those that are draining
+        already. It chooses `count` workers or, with `keep`, all but that many. Workers with the
+        fewest running jobs come first."""
+        draining, active = list[WorkerRow](), list[WorkerRow]()
+        for row in await self._workers_of(pool):
+            (draining if row.draining else active).append(row)
+        if keep is not None:
+            count = max(len(active) - keep, 0)
+        # On a tie, choose the newest worker, which has the coldest caches.
+        return nsmallest(count, active, key=lambda row: (len(row.running), -row.id)), draining
 
     async def _workers_of(self, pool: PoolKey) -> list[WorkerRow]:
         slices, unlabelled = Slices(self.clock), UnlabelledPools()
