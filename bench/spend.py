@@ -33,7 +33,7 @@ GROUPS = (
     ("journal", r"cluster/consensus/log/"),
     ("node to node", r"cluster/consensus/(network|replication)/"),
     ("consensus", r"cluster/consensus/|pysyncobj"),
-    ("dispatch", r"cluster/actors/(dispatch/|workers/session|slices)"),
+    ("dispatch", r"cluster/actors/(dispatch/|workers/session|time_slicing)"),
     ("propose", r"cluster/actors/proposals/"),
     ("book results", r"cluster/actors/workers/"),
     ("worker socket", r"cluster/api/workers/"),

@@ -80,7 +80,7 @@ async def test_a_reset_ends_open_connections_and_permits_new_ones(wires: Wires) 
 async def test_a_lossy_wire_eventually_delivers_everything(wires: Wires) -> None:
     caller = await dialed(wires, 1)
     for wire in wires.around("n2"):
-        wire.set(delay_s=0.001, lost=0.02)
+        wire.set(delay_s=0.001, lost=1.0)
     assert await caller.say(b"0123456789") == b"0123456789"
 
 

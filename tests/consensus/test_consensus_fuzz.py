@@ -179,7 +179,7 @@ def test_any_messagepack_is_one_of_our_types_or_refused(value: Any) -> None:
 )
 def test_nested_and_huge_containers_are_refused(bomb: bytes, prefix: bytes) -> None:
     """The containers are also placed in a valid message's fields and skipped extra fields."""
-    head = prefix[:1] + prefix[1:] + bomb * ((HEAD_BYTES_MAX - len(prefix)) // len(bomb))
+    head = prefix + bomb * ((HEAD_BYTES_MAX - len(prefix)) // len(bomb))
     limit = sys.getrecursionlimit()
     with pytest.raises(FrameError, match="bad_message"):
         FrameDecoder().feed(frame(head))

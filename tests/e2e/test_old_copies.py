@@ -27,7 +27,7 @@ async def submit(cluster: LocalCluster, count: int) -> None:
         await client.submit_many([JobRequest(name="later", delay_seconds=9e6)] * count)
 
 
-async def try_record_ack(cluster: LocalCluster, node: NodeChild) -> bool:
+async def has_stored_commit(cluster: LocalCluster, node: NodeChild) -> bool:
     told = await cluster.get("/v1/cluster", node)
     return read_mark(FILES, node.data / "journal", COMMIT_MAGIC) >= told["commit_index"]
 
@@ -46,7 +46,7 @@ async def test_a_node_keeps_the_entries_that_the_majority_has_lost(tmp_path: Pat
         await cluster.ready()
         await away.kill()
         await submit(cluster, JOBS)
-        await cluster.until(lambda: try_record_ack(cluster, good), "a moment without work")
+        await cluster.until(lambda: has_stored_commit(cluster, good), "a moment without work")
         for node in (good, old):
             await node.kill()
         shutil.rmtree(old.data)

@@ -80,13 +80,14 @@ async def test_a_node_with_a_certificate_of_another_authority_is_refused(
     ids = [place.raft for place in places]
     good, bad = issue(ca, tmp_path / "good", *ids), issue(other, tmp_path / "bad", *ids)
     cluster = LocalCluster(tmp_path, flags=[*FLAGS, *good], places=places)
-    cluster.nodes[2].argv += bad  # The later flags override the earlier ones.
+    outside = cluster.nodes[2]
+    outside.argv += bad  # The later flags override the earlier ones.
     async with asyncio.timeout(90):
         try:
-            await cluster.nodes[2].start()
+            await outside.start()
             for node in cluster.nodes[:2]:
                 await node.start()
-            cluster.nodes, outside = cluster.nodes[:2], cluster.nodes[2]
+            cluster.nodes = cluster.nodes[:2]
 
             async def refused() -> bool:
                 return any("tls_other_authority" in node.log_text() for node in cluster.nodes)

@@ -37,7 +37,7 @@ UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 class Measures:
     """The measurements for one round of alert evaluation. Values that several alerts need are
-    computed once. `before_ms` is the time of the previous round."""
+    computed once. `previous_round_ms` is the time of the previous round."""
 
     def __init__(
         self, state: State, ready: ReadyQueues, ended: Outcomes, now_ms: int, previous_round_ms: int

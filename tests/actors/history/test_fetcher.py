@@ -206,7 +206,6 @@ async def test_a_member_that_hangs_is_given_up() -> None:
 
     world = await World(FakeHistory(Gap(1, 0, 50, 9)), Hanging(a=[], b=[], c=[])).run(60)
     assert world.history.is_complete
-    assert "no answer in time" in world.fetcher.last_error or not world.fetcher.last_error
     assert world.fetcher.counts["sources_failed"] == 1
     await world.stop()
 

@@ -269,7 +269,7 @@ async def test_a_key_without_payload_access_sees_null_payloads(api: Api) -> None
     assert shown.json["name"] == "t"
     assert (await api("GET", f"{path}/result", **viewer)).code == "forbidden"
     await api(
-        "PUT", "/v1/schedules/s", {"name": "t", "every_seconds": 9, "payload": "red"}, **admin
+        "PUT", "/v1/schedules/s", {"name": "t", "every_seconds": 9, "payload": "crimson"}, **admin
     )
     operator = await made(api, admin, "operator")
     change = {"priority": 1, "payload": "azure"}

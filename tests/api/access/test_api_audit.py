@@ -169,5 +169,4 @@ async def test_jobs_and_schedules_say_who_made_them(api: Api) -> None:
     assert (again["created_by"], again["version"]) == (label, first["version"])
     changed = (await api("PATCH", "/v1/schedules/s", {"tags": ["y"]}, **admin)).json
     assert (changed["created_by"], changed["tags"]) == (label, ["y"])
-    triggered = (await api("POST", "/v1/schedules/s/trigger", **admin)).json
-    assert triggered is not None
+    assert (await api("POST", "/v1/schedules/s/trigger", **admin)).status < 300

@@ -308,7 +308,7 @@ async def test_nothing_of_another_tenant_is_found_by_any_route(tenants: Tenants)
             continue
         if name in ("GET /v1/workers/stream", "PUT /v1/schedules/{schedule_id}"):
             continue
-        told, before = [], api.node.raft.state.digest
+        told = []
         for ids in (theirs, nobodys):
             asked = path.format(**ids, backfill_id="98765")
             answer = await tenants(
@@ -323,7 +323,6 @@ async def test_nothing_of_another_tenant_is_found_by_any_route(tenants: Tenants)
         assert SECRET not in told[0][1]
         tables = api.node.raft.state.tables
         assert (len(tables.jobs), len(tables.schedules), len(tables.workers)) == (1, 1, 1), name
-        assert before is not None
         tried += told[0][0] == 404
     assert tried > 25
 

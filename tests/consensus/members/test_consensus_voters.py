@@ -19,8 +19,8 @@ MakeWorld = Callable[..., World]
 
 @pytest.fixture
 def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MakeWorld:
-    def world(*disabled: str) -> World:
-        return World(monkeypatch, tmp_path, *disabled)
+    def world() -> World:
+        return World(monkeypatch, tmp_path)
 
     return world
 

@@ -131,7 +131,7 @@ def test_a_busy_follower_applies_later_and_does_not_appear_to_lag(net: Net) -> N
 def test_a_follower_that_cannot_store_entries_appears_to_lag(net: Net) -> None:
     """Otherwise it would trust its own API keys, although the missing entries may change them."""
     follower, leader = net["b"].core, net["a"].core
-    follower.append_handler.space = Mock(is_out=True)
+    follower.append_handler.space = Mock(is_full=True)
     leader.announcer._later = lambda work: None
     for entry in (b"1", b"2"):
         leader.propose(entry, lambda outcome, result: None)
